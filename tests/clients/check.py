@@ -1,18 +1,18 @@
-"""Calls three services through clients from openapi-python-client. Started by `run`."""
+"""Calls four services through clients from openapi-python-client. Started by `run`."""
 
 import importlib, json, sys, time
 
 import httpx
 
-COUNTER, LOCKS, KV, SHAPES = sys.argv[1:]
+COUNTER, LOCKS, KV, BOOK, SHAPES = sys.argv[1:]
 
 
 def connect(app, url, **options):
     """Returns the classes of a generated client, and a function that runs its operations."""
     client = importlib.import_module(f"{app}_client").Client(base_url=url, **options)
 
-    def run(operation, **arguments):
-        module = importlib.import_module(f"{app}_client.api.default.{operation}")
+    def run(operation, tag="default", **arguments):
+        module = importlib.import_module(f"{app}_client.api.{tag}.{operation}")
         return module.sync_detailed(client=client, **arguments).parsed
 
     return importlib.import_module(f"{app}_client.models"), run
@@ -53,6 +53,19 @@ def kv():
     assert (page.pairs, page.next_) == ([["py", [255, 0]]], "pz"), page
 
 
+def book():
+    m, run = connect("book", BOOK)
+    for _ in range(2):
+        assert run("add", "methods", body=m.AddArguments(item="py", count=3), idempotency_key="once") == 3
+    problem = run("take", "methods", body=m.TakeArguments(item="py", count=4))
+    assert (problem.error, problem.executed) == (m.NotEnough(left=3), m.ProblemExecuted.YES), problem
+    assert isinstance(run("take", "methods", body=m.TakeArguments(item="py", count=-1)), m.Problem)
+    session = run("open_session").session
+    assert run("session_take", "session_methods", session=session, body=m.TakeArguments(item="py", count=1)) == 2
+    assert run("show", "methods")["py"] == 2
+    assert not [name for name in m.__all__ if name.startswith(("Request", "Reply", "Result"))], m.__all__
+
+
 def shapes():
     """Checks that each sample decodes to its variant's class and encodes back to the same JSON."""
     samples, sent = json.load(open(SHAPES))["samples"], []
@@ -69,5 +82,5 @@ def shapes():
         assert sent[-2:] == ["Ping", {"Echo": {"value": sample}}], (sample, sent[-1])
 
 
-for check in counter, locks, kv, shapes:
+for check in counter, locks, kv, book, shapes:
     check()

@@ -4,17 +4,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
+use hovercraft_commands::methods::{JsonMethod, Outcome};
 use hovercraft_core::service::check_key;
-use hovercraft_runtime::client::{Class, Executed};
+use hovercraft_runtime::client::Class;
 use hovercraft_tokio::AsyncClient;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
-use hyper::{HeaderMap, StatusCode};
+use hyper::{HeaderMap, Response, StatusCode};
 
 use crate::caller::KeyFile;
 use crate::inspect::validate_request;
 use crate::limits::Slot;
-use crate::problem::Problem;
+use crate::problem::{self, Problem};
+use crate::response::{Body, response};
 use crate::state::State;
 
 /// In bytes. Generous, because JSON is larger than the wire encoding.
@@ -116,26 +118,36 @@ impl<'a> Budget<'a> {
 
 pub(crate) struct Call {
     codec: &'static Codec,
+    /// `None` if the caller sent a whole request, and so gets the whole reply.
+    method: Option<&'static JsonMethod>,
     request: Bytes,
     class: Class,
 }
 
 impl Call {
-    /// Converts an HTTP body to the service's encoding, and attaches the idempotency `key`.
+    /// Converts an HTTP body to the service's encoding, and attaches the idempotency `key`. The
+    /// body holds the arguments of `method`, or else a whole request.
     pub(crate) fn parse(
         budget: Budget<'_>,
-        text: Bytes,
+        method: Option<&'static JsonMethod>,
+        mut text: Bytes,
         key: Option<&str>,
     ) -> Result<Self, Problem> {
         let app = budget.state.app();
         let request_max = budget.state.request_max();
+        if let Some(method) = method {
+            text = method.request(&text).map_err(Problem::invalid)?.into();
+        }
         let codec = app.codec_for(&text);
 
+        let explain = |why: &str| match method {
+            Some(method) => method.explain(why),
+            None => format!("not a valid {} request: {why}", app.name),
+        };
         if let Some([schema, ..]) = &*codec.schemas {
-            validate_request(&text, schema, request_max)?;
+            validate_request(&text, schema, request_max, explain)?;
         }
-        let mut request = (codec.parse)(&text)
-            .map_err(|why| Problem::invalid(format!("not a valid {} request: {why}", app.name)))?;
+        let mut request = (codec.parse)(&text).map_err(|why| Problem::invalid(explain(&why)))?;
         drop(text);
 
         let class = (codec.class)(&request);
@@ -153,6 +165,7 @@ impl Call {
         }
         Ok(Self {
             codec,
+            method,
             request: budget.charge(request.into())?,
             class,
         })
@@ -173,15 +186,33 @@ impl Call {
             .await
             .map_err(|error| Problem::from_call(&error, self.class))?;
 
-        (self.codec.show_reply)(&reply).map_err(|why| {
-            let detail = format!("{why}; run this server with the active version of the service");
-            Problem::new(
-                StatusCode::BAD_GATEWAY,
-                "this server cannot decode the reply",
-                detail,
-            )
-            .with_executed(Executed::Yes)
-        })
+        (self.codec.show_reply)(&reply).map_err(|why| Problem::undecodable_reply(&why))
+    }
+
+    /// Builds the response for a `reply` from [`send`](Self::send).
+    pub(crate) fn respond(
+        &self,
+        budget: Budget<'_>,
+        reply: Bytes,
+    ) -> Result<Response<Body>, Problem> {
+        let success = |body: Vec<u8>| (StatusCode::OK, self.codec.media_type, body);
+        let (status, media_type, body) = match self.method {
+            None => success(reply.into()),
+            Some(method) => match method.outcome(&reply) {
+                Ok(Outcome::Value(value)) => success(value.to_vec()),
+                Ok(Outcome::Error(error)) => (
+                    problem::METHOD_ERROR,
+                    problem::MEDIA_TYPE,
+                    Problem::method_error_body(method.name(), error),
+                ),
+                Err(why) => return Err(Problem::undecodable_reply(&why)),
+            },
+        };
+
+        let body = budget
+            .charge(body)
+            .map_err(|problem| problem.for_lost_reply(self.class))?;
+        Ok(response(status, media_type, body))
     }
 }
 

@@ -14,19 +14,20 @@ use crate::sites::Sites;
 
 /// Serve the service as JSON over HTTP, for clients in other languages, until Ctrl-C.
 ///
-/// POST /call accepts a JSON request and returns the reply. With an Idempotency-Key header, a write
-/// is executed once, no matter how often or on which server it is retried. To hold locks or receive
-/// events, open a session with POST /sessions. GET /openapi.json describes all paths, requests and
-/// replies. GET /livez and GET /readyz answer health probes.
+/// POST /call/NAME calls a method with a JSON object of arguments, and returns its result. If the
+/// service implements the trait by hand, send a whole request to POST /call instead. With an
+/// Idempotency-Key header, a write is executed once, no matter how often or on which server it is
+/// retried. To hold locks or receive events, open a session with POST /sessions. GET /openapi.json
+/// describes all paths and types. GET /livez and GET /readyz answer health probes.
 ///
 /// On a loopback address, only the current user and root are served. Any other address requires
 /// --tokens or --insecure. Token, key and certificate files can be replaced without a restart.
 ///
-/// The examples assume `enum Request { Add { item: String, count: u32 } }`.
+/// The examples assume the method `add(item: String, count: u32)`.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  hovercraft http --listen 127.0.0.1:8080\n  curl \
-                  localhost:8080/call -d '{\"Add\": {\"item\": \"bolt\", \"count\": 3}}' -H \
+                  localhost:8080/call/add -d '{\"item\": \"bolt\", \"count\": 3}' -H \
                   'Idempotency-Key: order 17'\n  curl localhost:8080/openapi.json\n  hovercraft \
                   http --listen 0.0.0.0:8443 --tokens tokens --tls-cert chain.pem --tls-key \
                   key.pem"

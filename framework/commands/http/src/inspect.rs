@@ -13,11 +13,13 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 use crate::problem::Problem;
 
 /// Rejects malformed JSON, unknown fields, and requests whose encoding is certain to exceed
-/// `request_max` bytes. Other errors are left to the decoder.
+/// `request_max` bytes. Other errors are left to the decoder. `explain` turns the parser's message
+/// into one for the caller.
 pub(crate) fn validate_request(
     text: &[u8],
     schema: &Schema,
     request_max: usize,
+    explain: impl Fn(&str) -> String,
 ) -> Result<(), Problem> {
     // Only arrays and objects need checking. A scalar may be unquoted, and so not valid JSON.
     if !matches!(text.trim_ascii_start(), [b'[' | b'{', ..]) {
@@ -36,7 +38,7 @@ pub(crate) fn validate_request(
             if value_count.get() > request_max {
                 Problem::too_long(request_max)
             } else {
-                Problem::invalid(format!("not a valid request for this service: {error}"))
+                Problem::invalid(explain(&error.to_string()))
             }
         })
 }
@@ -211,7 +213,8 @@ mod tests {
     }
 
     fn status(text: &str, request_max: usize) -> u16 {
-        let result = validate_request(text.as_bytes(), &Schema::of_text::<Request>(), request_max);
+        let schema = Schema::of_text::<Request>();
+        let result = validate_request(text.as_bytes(), &schema, request_max, str::to_owned);
         result.map_or_else(
             |problem| problem.into_response().status().as_u16(),
             |()| 200,

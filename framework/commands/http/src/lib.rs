@@ -2,9 +2,10 @@
 //!
 //! | Request | Purpose |
 //! |---|---|
-//! | `POST /call` | Sends the body as a request, outside any session, and returns the reply |
+//! | `POST /call/NAME` | Calls a method outside any session, and returns its result |
+//! | `POST /call` | Sends the body as a whole request, and returns the whole reply |
 //! | `POST /sessions` | Opens a session and returns its secret |
-//! | `POST /sessions/…/call` | Sends a request in that session |
+//! | `POST /sessions/…/call/NAME`, `POST /sessions/…/call` | Do the same in that session |
 //! | `POST /sessions/…/keep-alive` | Renews the session |
 //! | `GET /sessions/…/events` | Streams the session's events, resuming after `Last-Event-ID` |
 //! | `DELETE /sessions/…` | Closes the session |

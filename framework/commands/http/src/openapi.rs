@@ -2,9 +2,14 @@
 
 use hovercraft_commands::AnyApp;
 use hovercraft_commands::any_app::Codec;
+use hovercraft_runtime::client::Class;
 use serde_json::{Map, Value, json};
 
-use crate::components::{self, ROOTS, reference};
+use crate::components::{self, MethodTypes, ROOTS, reference};
+use crate::problem;
+
+const RETRY_ANYWHERE: &str = "It can be retried on any server.";
+const RETRY_IN_SESSION: &str = "It can only be retried in this session.";
 
 /// Returns the body of `GET /openapi.json`.
 ///
@@ -16,6 +21,8 @@ pub(crate) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
     } else {
         json!([])
     };
+    let mut schemas = server_schemas();
+    let methods = add_service_schemas(&mut schemas, app.codec());
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -24,15 +31,15 @@ pub(crate) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
             "version": env!("CARGO_PKG_VERSION"),
         },
         "security": security,
-        "paths": paths(app.codec()),
+        "paths": paths(app.codec(), &methods),
         "components": {
             "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
-            "schemas": schemas(app),
+            "schemas": schemas,
         },
     })
 }
 
-fn paths(codec: &Codec) -> Value {
+fn paths(codec: &Codec, methods: &[MethodTypes<'_>]) -> Value {
     let session = json!([{
         "name": "session",
         "in": "path",
@@ -43,16 +50,16 @@ fn paths(codec: &Codec) -> Value {
         codec,
         "postCall",
         "Send a request without a session",
-        "It can be retried on any server.",
+        RETRY_ANYWHERE,
     );
     let session_call = call_operation(
         codec,
         "postSessionCall",
         "Send a request in the session",
-        "It can only be retried in this session.",
+        RETRY_IN_SESSION,
     );
 
-    json!({
+    let mut paths = json!({
         "/call": { "post": call },
         "/sessions": { "post": {
             "operationId": "openSession",
@@ -102,6 +109,67 @@ fn paths(codec: &Codec) -> Value {
                 "content": json_content("HttpLimits"),
             })),
         } },
+    });
+
+    // Generators make a module of each tag. That keeps a method such as `keep_alive` apart from our
+    // `keepAlive`, and the dot keeps the ids unique whatever the methods are called.
+    for types in methods {
+        let name = types.method.name();
+        let plain = method_operation(types, "methods", name, RETRY_ANYWHERE);
+        let id = format!("session.{name}");
+        let in_session = method_operation(types, "session_methods", &id, RETRY_IN_SESSION);
+        paths[format!("/call/{name}")] = json!({ "post": plain });
+        paths[format!("/sessions/{{session}}/call/{name}")] =
+            json!({ "parameters": session, "post": in_session });
+    }
+    paths
+}
+
+fn method_operation(types: &MethodTypes<'_>, tag: &str, id: &str, retry_scope: &str) -> Value {
+    let success = json!({
+        "description": "The result",
+        "content": { "application/json": { "schema": types.value } },
+    });
+    let mut operation = json!({
+        "operationId": id,
+        "tags": [tag],
+        "responses": responses("200", success),
+    });
+
+    let (summary, description) = types.method.docs();
+    for (key, text) in [("summary", summary), ("description", description)] {
+        if !text.is_empty() {
+            operation[key] = text.into();
+        }
+    }
+    if types.method.class() == Class::Write {
+        operation["parameters"] = json!([idempotency_parameter(retry_scope)]);
+    }
+    if let Some(schema) = &types.arguments {
+        operation["requestBody"] = json!({
+            "required": types.method.requires_arguments(),
+            "content": { "application/json": { "schema": schema } },
+        });
+    }
+    if let Some(schema) = &types.problem {
+        operation["responses"][problem::METHOD_ERROR.as_str()] = json!({
+            "description": "The method was executed, and returned `error`.",
+            "content": { "application/problem+json": { "schema": schema } },
+        });
+    }
+    operation
+}
+
+fn idempotency_parameter(retry_scope: &str) -> Value {
+    let description = format!(
+        "A write with this key is executed once. {retry_scope} The cluster remembers 65,536 keys \
+         for 24 hours. Each client key has its own."
+    );
+    json!({
+        "name": "Idempotency-Key",
+        "in": "header",
+        "description": description,
+        "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
     })
 }
 
@@ -111,16 +179,7 @@ fn call_operation(codec: &Codec, id: &str, summary: &str, retry_scope: &str) -> 
     let mut parameters = Vec::new();
     let supports_idempotency_keys = (codec.with_key)(&[], "key").is_some();
     if supports_idempotency_keys {
-        let description = format!(
-            "A write with this key is executed once. {retry_scope} The cluster remembers 65,536 \
-             keys for 24 hours. Each client key has its own."
-        );
-        parameters.push(json!({
-            "name": "Idempotency-Key",
-            "in": "header",
-            "description": description,
-            "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
-        }));
+        parameters.push(idempotency_parameter(retry_scope));
     }
 
     let reply = json!({ "description": "The reply", "content": content(codec, "Reply") });
@@ -210,8 +269,7 @@ fn json_content(schema: &str) -> Value {
     json!({ "application/json": { "schema": reference(schema) } })
 }
 
-/// Returns the server's own schemas along with the service's.
-fn schemas(app: &AnyApp) -> Map<String, Value> {
+fn server_schemas() -> Map<String, Value> {
     let string = json!({ "type": "string" });
     let integer = json!({ "type": "integer", "format": "int64" });
     let expiry = json!({
@@ -259,9 +317,15 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
         ("HttpLimit", object(&["used", "max"], limit)),
     ];
 
-    let mut all = Map::from_iter(server_schemas.map(|(name, schema)| (name.to_owned(), schema)));
-    match &*app.codec().schemas {
-        Some(schemas) => components::add_service_types(&mut all, schemas),
+    Map::from_iter(server_schemas.map(|(name, schema)| (name.to_owned(), schema)))
+}
+
+/// Adds the service's schemas to `all`, and returns those of its methods.
+fn add_service_schemas<'a>(all: &mut Map<String, Value>, codec: &'a Codec) -> Vec<MethodTypes<'a>> {
+    let methods = codec.methods().all();
+    match &*codec.schemas {
+        Some(schemas) if methods.is_empty() => components::add_service_types(all, schemas),
+        Some(schemas) => return components::add_method_types(all, schemas, methods),
         None => {
             for name in ROOTS {
                 all.insert(
@@ -271,7 +335,7 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
             }
         }
     }
-    all
+    Vec::new()
 }
 
 fn string_enum(words: &[&str]) -> Value {

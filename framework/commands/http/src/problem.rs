@@ -10,6 +10,12 @@ use crate::response::{Body, response};
 /// Limits `detail`, in bytes, because it may quote the request and isn't charged to any budget.
 const DETAIL_MAX: usize = 2048;
 
+pub(crate) const MEDIA_TYPE: &str = "application/problem+json";
+
+/// The status for a method that returned `Err`. Nothing else may use it, because callers rely on it
+/// to tell their service's errors from ours.
+pub(crate) const METHOD_ERROR: StatusCode = StatusCode::FAILED_DEPENDENCY;
+
 /// An error response in the format of RFC 9457.
 #[derive(Debug)]
 pub(crate) struct Problem {
@@ -83,6 +89,25 @@ impl Problem {
             self.detail
         );
         Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", detail).with_executed(Executed::Yes)
+    }
+
+    pub(crate) fn undecodable_reply(why: &str) -> Self {
+        let title = "this server cannot decode the reply";
+        let detail = format!("{why}; run this server with the active version of the service");
+        Self::new(StatusCode::BAD_GATEWAY, title, detail).with_executed(Executed::Yes)
+    }
+
+    /// Returns the body for a `method` that returned `error`, which is JSON. This isn't a `Problem`
+    /// because the error can be as large as any reply, so it must be charged to the budget.
+    pub(crate) fn method_error_body(method: &str, error: &[u8]) -> Vec<u8> {
+        let error = String::from_utf8_lossy(error);
+        let detail = format!("`{method}` returned the error {error}");
+        let problem = Self::new(METHOD_ERROR, "the method returned an error", detail);
+
+        // Add the member as text, because a `Value` would round large integers.
+        let mut members = problem.with_executed(Executed::Yes).to_json();
+        members.pop();
+        format!("{members},\"error\":{error}}}\n").into_bytes()
     }
 
     pub(crate) fn forbidden(title: &'static str, detail: impl Into<String>) -> Self {
@@ -186,27 +211,24 @@ impl Problem {
         Self::new(status, title, format!("{cause}. {remedy}")).unanswered(class)
     }
 
-    pub(crate) fn into_response(self) -> Response<Body> {
-        let Self {
-            status,
-            title,
-            detail,
-            with_executed: executed,
-            allow,
-        } = self;
-
-        let executed = match executed {
+    fn to_json(&self) -> String {
+        let executed = match self.with_executed {
             Executed::Yes => "yes",
             Executed::No => "no",
             Executed::Maybe => "perhaps",
         };
         let body = json!({
-            "title": title,
-            "status": status.as_u16(),
-            "detail": detail,
+            "title": self.title,
+            "status": self.status.as_u16(),
+            "detail": self.detail,
             "executed": executed,
         });
-        let mut response = response(status, "application/problem+json", format!("{body}\n"));
+        body.to_string()
+    }
+
+    pub(crate) fn into_response(self) -> Response<Body> {
+        let Self { status, allow, .. } = self;
+        let mut response = response(status, MEDIA_TYPE, format!("{}\n", self.to_json()));
 
         let headers = response.headers_mut();
         let mut set_header = |name, value| {
@@ -317,6 +339,18 @@ mod tests {
             lost.map(|problem| (problem.status.as_u16(), problem.with_executed)),
             [(503, Executed::No), (502, Executed::Yes)]
         );
+    }
+
+    #[test]
+    fn the_error_of_a_method_is_complete_even_if_the_detail_is_not() {
+        let error = format!(r#"["{}",{}]"#, "a".repeat(DETAIL_MAX), u128::MAX);
+        let body = String::from_utf8(Problem::method_error_body("take", error.as_bytes())).unwrap();
+        assert!(body.contains(&format!(r#""error":{error}"#)), "{body}");
+
+        let problem: serde_json::Value = serde_json::from_str(&body).unwrap();
+        assert_eq!(problem["status"], 424);
+        assert_eq!(problem["executed"], "yes");
+        assert!(problem["detail"].as_str().unwrap().len() < DETAIL_MAX);
     }
 
     #[test]

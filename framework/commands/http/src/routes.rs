@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_commands::methods::JsonMethod;
 use hovercraft_core::service::KEY_OF_SESSION;
 use hovercraft_runtime::client::Class;
 use hovercraft_tls::Certified;
@@ -182,10 +183,18 @@ impl AuthenticatedRequest<'_> {
 
         let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
         match (&self.head.method, &path[..]) {
-            (&Method::POST, ["call"]) => self.call(body, None).await,
+            (&Method::POST, ["call"]) => self.call(None, body, None).await,
+            (&Method::POST, ["call", name]) => {
+                self.call(Some(self.find_method(name)?), body, None).await
+            }
             (&Method::POST, ["sessions"]) => self.open_session(parse_session_expiry(&body)?).await,
             (&Method::POST, ["sessions", secret, "call"]) => {
-                self.call(body, Some(find_session(secret)?)).await
+                self.call(None, body, Some(find_session(secret)?)).await
+            }
+            (&Method::POST, ["sessions", secret, "call", name]) => {
+                let session = find_session(secret)?;
+                self.call(Some(self.find_method(name)?), body, Some(session))
+                    .await
             }
             // Keep-alives and closes bypass the call limit, so that a flood of calls can't make
             // sessions expire.
@@ -219,6 +228,10 @@ impl AuthenticatedRequest<'_> {
             (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => {
                 allow_only("POST")
             }
+            (_, ["call", name] | ["sessions", _, "call", name]) => {
+                self.find_method(name)?;
+                allow_only("POST")
+            }
             (_, ["sessions", _]) => allow_only("DELETE"),
             (_, ["limits" | "openapi.json"] | ["sessions", _, "events"]) => allow_only("GET"),
             (_, ["events"]) => allow_only("GET, POST"),
@@ -230,9 +243,29 @@ impl AuthenticatedRequest<'_> {
         }
     }
 
+    fn find_method(&self, name: &str) -> Result<&'static JsonMethod, Problem> {
+        let app = self.state.app();
+        let methods = app.codec().methods();
+        methods.find(name).ok_or_else(|| {
+            let names: Vec<_> = methods.all().iter().map(JsonMethod::name).collect();
+            let remedy = if names.is_empty() {
+                "send a whole request to POST /call".to_owned()
+            } else {
+                format!("its methods are `{}`", names.join("`, `"))
+            };
+            let detail = format!("{} has no method `{name}`; {remedy}", app.name);
+            Problem::new(StatusCode::NOT_FOUND, "no such method", detail)
+        })
+    }
+
     /// Forwards a request to the service, in `session` or else through the client that the caller's
     /// key shares.
-    async fn call(&self, text: Bytes, session: Option<Arc<Session>>) -> RouteResult {
+    async fn call(
+        &self,
+        method: Option<&'static JsonMethod>,
+        text: Bytes,
+        session: Option<Arc<Session>>,
+    ) -> RouteResult {
         let mut key = idempotency_key(&self.head.headers)?;
         // A reply such as "you hold the lock" is only valid in its own session, so scope the key to
         // it.
@@ -242,7 +275,7 @@ impl AuthenticatedRequest<'_> {
             key.insert(0, KEY_OF_SESSION);
         }
 
-        let call = Call::parse(self.budget(), text, key.as_deref())?;
+        let call = Call::parse(self.budget(), method, text, key.as_deref())?;
         let _slot = self.state.quotas().calls.acquire(self.caller.key(), 1)?;
         let reply = match session {
             Some(session) => session.call(&call).await?,
@@ -255,11 +288,7 @@ impl AuthenticatedRequest<'_> {
             }
         };
 
-        let reply = self
-            .budget()
-            .charge(reply.into())
-            .map_err(|problem| problem.for_lost_reply(call.class()))?;
-        Ok(response(StatusCode::OK, call.codec().media_type, reply))
+        call.respond(self.budget(), reply)
     }
 
     async fn open_session(&self, expiry: Duration) -> RouteResult {
@@ -301,7 +330,7 @@ impl AuthenticatedRequest<'_> {
     /// Sends the request `text` in a new session that lasts as long as this connection, and streams
     /// the session's events.
     async fn open_stream(&self, text: Bytes) -> RouteResult {
-        let call = Call::parse(self.budget(), text, None)?;
+        let call = Call::parse(self.budget(), None, text, None)?;
         if call.class() == Class::Write && self.head.method == Method::GET {
             return Err(Problem::wrong_method(
                 "POST",

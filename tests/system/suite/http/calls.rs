@@ -5,7 +5,7 @@ use std::process::Command;
 use std::thread;
 
 use serde_json::{Value, json};
-use system_tests::Up;
+use system_tests::{Up, book};
 
 use super::server::Server;
 
@@ -38,6 +38,8 @@ fn requests_are_json_and_errors_say_what_to_do() {
     );
     assert_eq!(problem(server.send("GET /call HTTP/1.1", "")).0, 405);
     assert_eq!(problem(server.send("GET / HTTP/1.1", "")).0, 404);
+    let (status, why) = problem(server.send("POST /call/add HTTP/1.1", ""));
+    assert!(status == 404 && why.contains("POST /call"), "{why}");
     assert_eq!(
         problem(server.call_with_key(&json!({ "Add": 5 }), &"x".repeat(256))).0,
         400
@@ -214,14 +216,14 @@ fn the_python_client_in_the_documentation_works() {
         .expect("the page has a Python client");
     let (client, _) = rest.split_once("```").expect("the code ends");
 
-    let up = Up::start(&["--app", "counter"]);
-    let server = Server::start(&up, "counter");
+    let up = Up::start_program(Command::new(book()), &["--nodes", "1"]);
+    let server = Server::of_program(Command::new(book()), &up);
     let client = client.replace("localhost:8080", &server.address);
     let output = prerequisites::require!(
         "python3",
         Command::new("python3").args(["-c", &client]).output()
     );
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "5\n", "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "3\n", "{output:?}");
 }
 
 #[test]

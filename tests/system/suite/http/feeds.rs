@@ -2,34 +2,27 @@
 
 use std::process::Command;
 
-use serde_json::json;
-use system_tests::Up;
-
-use super::server::{Server, parse};
+use super::methods::start_till;
+use super::server::parse;
 
 const PAGE: &str = include_str!("../../../../docs/guide/http.md");
 
 /// Reads two events, trims the first, and then reads from the start and from a foreign cursor.
 const SCRIPT: &str = r#"
+call("order", item="bolt")
 entries = follow(START)
 first = next(entries)
-call({"Order": {"item": "nut"}})
+call("order", item="nut")
 for entry in first, next(entries):
     print(entry["cursor"]["number"], entry["event"]["Ordered"]["item"])
 
-call({"Ack": first["cursor"]})
+call("ack", cursor=first["cursor"])
 for cursor in START, {"number": 2, "hash": 0}:
     try:
         next(follow(cursor))
     except LookupError as error:
         print(*error.args[0])
 "#;
-
-fn shop() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jobs"));
-    command.env("JOBS_PROGRAM", "shop");
-    command
-}
 
 /// Returns the first Python block after `heading`.
 fn python_block(heading: &str) -> &'static str {
@@ -42,23 +35,7 @@ fn python_block(heading: &str) -> &'static str {
 
 #[test]
 fn the_python_consumer_in_the_documentation_works() {
-    let up = Up::start_program(shop(), &["--nodes", "1"]);
-    let mut http = shop();
-    http.args([
-        "http",
-        "--listen",
-        "127.0.0.1:0",
-        "--timeout",
-        "60",
-        "--config",
-    ])
-    .arg(up.config_path());
-    let server = Server::run(http);
-    assert_eq!(
-        server.reply("", &json!({ "Order": { "item": "bolt" } })),
-        "Done"
-    );
-
+    let (_up, server) = start_till();
     let openapi = parse(&server.send("GET /openapi.json HTTP/1.1", "").1);
     let cursor = &openapi["components"]["schemas"]["Cursor"];
     assert_eq!(cursor["properties"]["hash"]["type"], "integer", "{openapi}");

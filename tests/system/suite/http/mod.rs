@@ -7,5 +7,6 @@ mod feeds;
 mod health;
 mod limits;
 mod memory;
+mod methods;
 mod server;
 mod sessions;

@@ -41,6 +41,13 @@ impl Server {
         Self::run(command)
     }
 
+    /// Starts the `http` command of another binary.
+    pub(super) fn of_program(mut program: Command, up: &Up) -> Self {
+        program.args(["http", "--listen", "127.0.0.1:0", "--timeout", "60"]);
+        program.arg("--config").arg(up.config_path());
+        Self::run(program)
+    }
+
     /// Runs an `http` command, and waits until it listens.
     pub(super) fn run(mut command: Command) -> Self {
         command

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use hovercraft_commands::methods::JsonMethod;
 use hovercraft_core::service::schema::{Field, Primitive, Schema, Shape, ShapeId, Variant};
 use serde_json::{Map, Value, json};
 
@@ -38,31 +39,69 @@ struct NamedType<'a> {
     name: String,
 }
 
+/// The JSON schemas of one method's operations.
+pub(crate) struct MethodTypes<'a> {
+    pub(crate) method: &'a JsonMethod,
+    pub(crate) arguments: Option<Value>,
+    pub(crate) value: Value,
+    /// The response for `Err`, if the method returns a `Result`.
+    pub(crate) problem: Option<Value>,
+}
+
 /// Adds the request, reply and event types to `components`.
 pub(crate) fn add_service_types(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
-    let taken_names = components
-        .keys()
-        .map(String::as_str)
-        .chain(ROOTS)
-        .chain(RESERVED_NAMES.split(' '))
-        .map(normalize_name)
-        .collect();
-    let mut writer = Writer {
-        components,
-        taken_names,
-        named_types: Vec::new(),
-        is_request: false,
-    };
+    let mut writer = Writer::new(components);
 
     // Requests go last, so that a struct rejects unknown fields only if no reply or event uses it.
     for (root, schema) in ROOTS.into_iter().zip(schemas).rev() {
         writer.is_request = root == ROOTS[0];
-        let mut id = Schema::ROOT;
-        while let Shape::Newtype(_, inner) = schema.shape(id) {
-            id = *inner;
-        }
-        writer.define(Type { schema, id }, root);
+        writer.define_root(schema, root);
     }
+}
+
+/// Adds the event type and the types of `methods` to `components`, which must contain `Problem`.
+///
+/// The request and reply stay untyped. Their variants, such as `AddV2`, would give a generated
+/// client a second and more confusing set of classes.
+pub(crate) fn add_method_types<'a>(
+    components: &mut Map<String, Value>,
+    [request, reply, event]: &[Schema; 3],
+    methods: &'a [JsonMethod],
+) -> Vec<MethodTypes<'a>> {
+    for root in &ROOTS[..2] {
+        let description = "A method's variant in serde's JSON form. Prefer POST /call/NAME.";
+        components.insert((*root).to_owned(), json!({ "description": description }));
+    }
+
+    let mut writer = Writer::new(components);
+    writer.names_results_by_use = true;
+    writer.define_root(event, ROOTS[2]);
+
+    let mut all = Vec::new();
+    for method in methods {
+        let of_reply = |id| Type { schema: reply, id };
+        let name = method.name();
+        all.push(MethodTypes {
+            method,
+            arguments: None,
+            value: writer.describe_nested(of_reply(method.value_shape()), name, &[]),
+            problem: method
+                .error_shape()
+                .map(|id| writer.define_problem(of_reply(id), name)),
+        });
+    }
+
+    // Arguments go last, for the same reason as requests.
+    writer.is_request = true;
+    for types in &mut all {
+        if let Some(id) = types.method.arguments_shape() {
+            let name = writer.claim_unique_name(&format!("{}_arguments", types.method.name()));
+            let schema = request;
+            writer.define(Type { schema, id }, &name);
+            types.arguments = Some(reference(&name));
+        }
+    }
+    all
 }
 
 pub(crate) fn reference(name: &str) -> Value {
@@ -74,9 +113,50 @@ struct Writer<'a> {
     taken_names: BTreeSet<String>,
     named_types: Vec<NamedType<'a>>,
     is_request: bool,
+    /// Whether a nested `Result` gets a name such as `BatchResult`, instead of `Result2`.
+    names_results_by_use: bool,
 }
 
 impl<'a> Writer<'a> {
+    fn new(components: &'a mut Map<String, Value>) -> Self {
+        let taken_names = components
+            .keys()
+            .map(String::as_str)
+            .chain(ROOTS)
+            .chain(RESERVED_NAMES.split(' '))
+            .map(normalize_name)
+            .collect();
+        Self {
+            components,
+            taken_names,
+            named_types: Vec::new(),
+            is_request: false,
+            names_results_by_use: false,
+        }
+    }
+
+    fn define_root(&mut self, schema: &'a Schema, name: &str) {
+        let mut id = Schema::ROOT;
+        while let Shape::Newtype(_, inner) = schema.shape(id) {
+            id = *inner;
+        }
+        self.define(Type { schema, id }, name);
+    }
+
+    /// Defines a `Problem` that also has the `error` of `method`, and returns a reference to it.
+    fn define_problem(&mut self, error: Type<'a>, method: &str) -> Value {
+        let mut problem = self.components["Problem"].clone();
+        problem["properties"]["error"] =
+            self.describe_nested(error, &format!("{method}_error"), &[]);
+        if let Some(required) = problem["required"].as_array_mut() {
+            required.push("error".into());
+        }
+
+        let name = self.claim_unique_name(&format!("{method}_problem"));
+        self.components.insert(name.clone(), problem);
+        reference(&name)
+    }
+
     /// Returns the JSON schema of a nested type, or a reference to its component. `context_name`
     /// names an anonymous type, and `enclosing` detects recursion.
     fn describe_nested(
@@ -87,6 +167,9 @@ impl<'a> Writer<'a> {
     ) -> Value {
         let name = match ty.shape() {
             Shape::Struct(name, _) if name.contains("::") => &format!("{context_name}Fields"),
+            Shape::Enum(name, _) if name == "Result" && self.names_results_by_use => {
+                &format!("{context_name}Result")
+            }
             Shape::Struct(name, _) | Shape::Enum(name, _) => name,
             Shape::Map(..) => &format!("{context_name}Map"),
             // Generators can't handle a list that contains itself with no object in between.

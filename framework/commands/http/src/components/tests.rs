@@ -150,7 +150,7 @@ fn components() -> Map<String, Value> {
 fn the_samples_are_the_json_of_the_server() {
     let schema = Schema::of_text::<Shapes>();
     for sample in SAMPLES.lines() {
-        validate_request(sample.as_bytes(), &schema, 100).expect(sample);
+        validate_request(sample.as_bytes(), &schema, 100, str::to_owned).expect(sample);
         assert_eq!(
             serde_json::to_string(&serde_json::from_str::<Shapes>(sample).expect(sample)).unwrap(),
             sample
