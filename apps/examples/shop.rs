@@ -397,7 +397,12 @@ struct Serve {
 
 #[tokio::main]
 async fn serve(args: Serve) -> anyhow::Result<()> {
-    tracing_subscriber::fmt::init();
+    // The node logs on its own threads, so a stalled log reader must not block them.
+    tracing_subscriber::fmt()
+        .with_writer(hovercraft::LogWriter::stderr())
+        .init();
+    hovercraft::LogWriter::capture_panics();
+
     let mut terminate = signal(SignalKind::terminate())?;
 
     let text = std::fs::read_to_string(&args.config)
@@ -455,7 +460,11 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
 
 fn main() -> anyhow::Result<ExitCode> {
     match Command::parse() {
-        Command::Serve(args) => serve(args).map(|()| ExitCode::SUCCESS),
+        Command::Serve(args) => {
+            let result = serve(args);
+            hovercraft::LogWriter::drain(Duration::from_secs(1));
+            result.map(|()| ExitCode::SUCCESS)
+        }
         Command::Hovercraft(command) => Ok(App::new("shop", Shop::default).run_command(command)),
     }
 }

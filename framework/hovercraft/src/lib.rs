@@ -188,6 +188,8 @@ pub use feed::Feed;
 #[doc(inline)]
 pub use hovercraft_commands::Runnable;
 #[doc(inline)]
+pub use hovercraft_control::log_output::LogWriter;
+#[doc(inline)]
 pub use hovercraft_core::service::{Metrics, Migration};
 #[doc(inline)]
 pub use hovercraft_core::table::{MigratingTable, Table};

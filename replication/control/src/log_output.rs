@@ -4,19 +4,14 @@
 //! stop heartbeats, and `eprintln!` panics on failure, so lines go through a bounded queue to a
 //! dedicated thread. Lines that can't be written are dropped and [counted](counters).
 //!
-//! The `hovercraft` binary logs this way, and applications can too:
-//!
-//! ```text
-//! hovercraft_control::log_output::start();
-//! tracing_subscriber::fmt().with_writer(hovercraft_control::log_output::line).init();
-//! ```
+//! The `hovercraft` binary logs this way, and applications can too, with a [`LogWriter`].
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
 use std::panic;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Once, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -40,10 +35,84 @@ enum Item {
     Flush(Sender<()>),
 }
 
-/// Starts the output thread and routes panic messages through it. Idempotent.
+/// Writes log lines to standard error without ever blocking the thread that logs.
 ///
-/// If the thread can't be spawned, all lines are dropped and counted.
+/// A node calls your `tracing` subscriber on its own threads. With the usual writer, a log reader
+/// that stalls therefore stops the node at its next line, and a cluster may be unable to elect a
+/// leader. This writer passes the lines to a background thread instead. Once 1,024 are waiting, it
+/// drops further ones, and later notes in the log how many are missing. Lines are truncated to
+/// 16 KiB.
+///
+/// ```text
+/// tracing_subscriber::fmt().with_writer(LogWriter::stderr()).init();
+/// LogWriter::capture_panics();
+///
+/// // Run the application, and before it exits:
+/// LogWriter::drain(Duration::from_secs(1));
+/// ```
+///
+/// Each value collects one line, and queues it when it is flushed or dropped.
+#[derive(Debug)]
+pub struct LogWriter {
+    line: Vec<u8>,
+}
+
+impl LogWriter {
+    /// Starts the background thread, unless it is running, and returns a function that creates a
+    /// writer for each line. Such a function is a `MakeWriter` for `tracing_subscriber`.
+    pub fn stderr() -> fn() -> Self {
+        // A thread that the first line started would inherit the priority and CPU of a node's.
+        start_thread();
+        || Self { line: Vec::new() }
+    }
+
+    /// Replaces the process's panic hook with one that writes through the background thread.
+    ///
+    /// The default hook blocks on standard error too, and a node keeps running after a panic in its
+    /// service. Don't call this if you have a hook of your own that logs through `tracing`.
+    pub fn capture_panics() {
+        start();
+    }
+
+    /// Waits up to `timeout` until the queued lines have been written. Call this before the process
+    /// exits, or its last lines may be lost.
+    pub fn drain(timeout: Duration) {
+        flush(timeout);
+    }
+}
+
+impl Write for LogWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // One byte past the limit tells the queue that the line was truncated.
+        let space = LINE_LEN_MAX + 1 - self.line.len();
+        self.line
+            .extend_from_slice(&bytes[..bytes.len().min(space)]);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if !self.line.is_empty() {
+            write(std::mem::take(&mut self.line));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for LogWriter {
+    fn drop(&mut self) {
+        _ = self.flush();
+    }
+}
+
+/// Starts the output thread and routes panic messages through it. Idempotent.
 pub fn start() {
+    static HOOK: Once = Once::new();
+    start_thread();
+    HOOK.call_once(set_panic_hook);
+}
+
+/// If the thread can't be spawned, all lines are dropped and counted.
+fn start_thread() {
     let (queue, receiver) = bounded(LINES_MAX);
     if QUEUE.set(queue).is_err() {
         return;
@@ -54,7 +123,9 @@ pub fn start() {
         run_output_loop(&receiver, Output::new(io::stderr()));
     };
     _ = thread::Builder::new().name("log".to_owned()).spawn(output);
+}
 
+fn set_panic_hook() {
     panic::set_hook(Box::new(|info| {
         let thread = thread::current();
         let name = thread.name().unwrap_or("<unnamed>");
@@ -70,13 +141,13 @@ pub fn start() {
     }));
 }
 
-/// Whether [`start`] has been called.
+/// Whether the output thread has been started.
 pub fn is_started() -> bool {
     QUEUE.get().is_some()
 }
 
-/// Queues a newline-terminated `line` without blocking. Drops it if the queue is full or [`start`]
-/// hasn't been called.
+/// Queues a newline-terminated `line` without blocking. Drops it if the queue is full or the output
+/// thread hasn't been started.
 pub fn write(mut line: Vec<u8>) {
     if line.len() > LINE_LEN_MAX {
         line.truncate(LINE_LEN_MAX - 1);
@@ -261,6 +332,15 @@ mod tests {
         let written = String::from_utf8(output.writer.written).unwrap();
         let note = "[2 log lines are missing here: they could not be written]";
         assert_eq!(written, format!("fi\n{note}\nthird\nfourth\n"));
+    }
+
+    #[test]
+    fn a_writer_collects_a_line_up_to_its_limit() {
+        let mut writer = LogWriter { line: Vec::new() };
+        for _ in 0..3 {
+            writer.write_all(&[b'x'; LINE_LEN_MAX]).unwrap();
+        }
+        assert_eq!(std::mem::take(&mut writer.line).len(), LINE_LEN_MAX + 1);
     }
 
     #[test]

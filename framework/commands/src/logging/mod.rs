@@ -11,7 +11,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use hovercraft_control::log_output;
+use hovercraft_control::log_output::{self, LogWriter};
 use hovercraft_runtime::metrics::telemetry::TRACE_TARGET;
 
 use crate::naming::with_binary_name;
@@ -49,9 +49,10 @@ fn install(level: LevelFilter) {
         filter.with_target(TRACE_TARGET, LevelFilter::INFO)
     };
 
+    let new_writer = LogWriter::stderr();
     // The layer reports internal errors with `eprintln!`, which panics if stderr fails.
     let lines = tracing_subscriber::fmt::layer()
-        .with_writer(LineWriter::default)
+        .with_writer(move || Renaming(new_writer()))
         .with_ansi(false)
         .log_internal_errors(false);
     let subscriber = tracing_subscriber::registry().with(filter).with(lines);
@@ -72,26 +73,18 @@ fn install(level: LevelFilter) {
     }
 }
 
-#[derive(Debug, Default)]
-struct LineWriter(Vec<u8>);
+/// Puts the binary's name into the commands that a line quotes. The layer writes whole lines.
+struct Renaming(LogWriter);
 
-impl Write for LineWriter {
+impl Write for Renaming {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.extend_from_slice(bytes);
+        let line = String::from_utf8_lossy(bytes);
+        self.0.write_all(with_binary_name(&line).as_bytes())?;
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Drop for LineWriter {
-    fn drop(&mut self) {
-        if !self.0.is_empty() {
-            let line = with_binary_name(&String::from_utf8_lossy(&self.0)).into_owned();
-            log_output::write(line.into_bytes());
-        }
+        self.0.flush()
     }
 }
 
