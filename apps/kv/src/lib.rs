@@ -175,6 +175,8 @@ impl Kv {
 }
 
 impl StateMachine for Kv {
+    const OPERATIONS: &'static [(u8, &'static str)] = codec::OPERATIONS;
+
     /// Malformed requests count as writes, so their rejection is cached like any write's reply.
     fn classify(request: &[u8]) -> Class {
         if Request::is_valid_read(request) {

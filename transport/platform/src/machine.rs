@@ -48,14 +48,14 @@ pub fn unix_micros() -> u64 {
     u64::try_from(crate::read_nanos(libc::CLOCK_REALTIME)).unwrap_or(0) / 1000
 }
 
-/// Returns a value that changes at least every 10 ms, typically every 1 or 4 ms. On Linux, it's
-/// several times cheaper than a precise clock.
+/// Returns a monotonic time in nanoseconds that advances in ticks of at most 10 ms, typically 1 or
+/// 4 ms. On Linux, it's several times cheaper than a precise clock.
 #[inline]
-pub fn coarse_ticks() -> u32 {
+pub fn coarse_nanos() -> u64 {
     #[cfg(target_os = "linux")]
-    return crate::read_nanos(libc::CLOCK_MONOTONIC_COARSE) as u32;
+    return crate::read_nanos(libc::CLOCK_MONOTONIC_COARSE) as u64;
     #[cfg(not(target_os = "linux"))]
-    return (monotonic_nanos() / 1_000_000) as u32;
+    return monotonic_nanos() / 1_000_000 * 1_000_000;
 }
 
 /// Returns whether the wall clock is synchronised, e.g. by NTP, or `None` if unknown.

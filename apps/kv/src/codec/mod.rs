@@ -172,6 +172,20 @@ const WATCH: u8 = 8;
 const GET_QUOTA: u8 = 9;
 const SET_QUOTA: u8 = 10;
 
+/// The names in metrics and logs.
+pub(super) const OPERATIONS: &[(u8, &str)] = &[
+    (GET, "get"),
+    (SET, "set"),
+    (DEL, "del"),
+    (CAS, "cas"),
+    (INCR, "incr"),
+    (SCAN, "scan"),
+    (SET_FOR, "set_for"),
+    (WATCH, "watch"),
+    (GET_QUOTA, "get_quota"),
+    (SET_QUOTA, "set_quota"),
+];
+
 const VALUE: u8 = 1;
 const STORED: u8 = 2;
 const DELETED: u8 = 3;

@@ -151,6 +151,15 @@ impl Redis {
 impl StateMachine for Redis {
     const IN_FLIGHT_MAX: usize = 64;
 
+    /// A request carries a batch of commands, so it can't be named after one of them.
+    const OPERATIONS: &'static [(u8, &'static str)] = &[
+        (READ, "read"),
+        (WRITE, "write"),
+        (PIECE, "piece"),
+        (STEP, "import"),
+        (CHECK, "check_import"),
+    ];
+
     /// An unknown first byte counts as a write, so that its rejection is cached like any other
     /// reply.
     fn classify(request: &[u8]) -> Class {

@@ -44,7 +44,9 @@ pub fn is_drop_counter(name: &str) -> bool {
         "node.peer_messages_ignored_no_peer_hello",
         "watch.connections_refused",
     ];
-    DROP_COUNTER_WORDS.iter().any(|word| name.contains(word)) && !normal.contains(&name)
+    // A method's errors are mostly ordinary results, and its name may contain any word.
+    let is_normal = normal.contains(&name) || name.starts_with("method.");
+    DROP_COUNTER_WORDS.iter().any(|word| name.contains(word)) && !is_normal
 }
 
 /// Formats a node's recent queueing delays.
@@ -117,6 +119,7 @@ mod tests {
     #[test]
     fn refusals_of_a_normal_start_are_not_drops() {
         assert!(!is_drop_counter("watch.connections_refused"));
+        assert!(!is_drop_counter("method.errors.withdraw"));
         assert!(is_drop_counter("protector.packets_refused_forged"));
     }
 }

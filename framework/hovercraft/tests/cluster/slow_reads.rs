@@ -18,6 +18,8 @@ struct Reports {
 }
 
 impl StateMachine for Reports {
+    const OPERATIONS: &'static [(u8, &'static str)] = &[(b'r', "report"), (b'w', "write")];
+
     fn classify(request: &[u8]) -> Class {
         if request == b"report" {
             Class::Read
@@ -90,6 +92,25 @@ fn a_slow_read_runs_once_and_keeps_the_leader() {
                 undisturbed += 1;
             }
             undisturbed == 3
+        });
+    }
+}
+
+#[test]
+fn the_status_has_the_calls_and_time_of_each_method() {
+    for threads in [Threads::One, Threads::Two] {
+        let (cluster, _) = start(threads);
+        let mut client = cluster.client();
+        client.call(b"write").unwrap();
+        client.call_as(Class::Read, b"report").unwrap();
+
+        cluster.until(|| {
+            let statuses = cluster.statuses();
+            let total =
+                |name: &str| -> u64 { statuses.iter().map(|status| counter(status, name)).sum() };
+            total("method.calls.write") == 3
+                && total("method.answered_calls.write") == 1
+                && total("method.execution_us.report") > 0
         });
     }
 }

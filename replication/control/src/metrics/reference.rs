@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::iter;
 use std::sync::LazyLock;
 
-use hovercraft_core::applier::ApplierCounters;
+use hovercraft_core::applier::{ApplierCounters, MethodCounters};
 use hovercraft_core::node;
 use hovercraft_multicast::credit::CreditsCounters;
 use hovercraft_multicast::gateway::{GatewayCounters, GatewayGauges};
 use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
 use hovercraft_multicast::{aggregator, shell};
-use hovercraft_runtime::metrics::telemetry::OperationCounters;
+use hovercraft_runtime::metrics::telemetry::{MethodTimeCounters, OperationCounters};
 use hovercraft_runtime::metrics::{
     AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges,
     QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges,
@@ -152,6 +152,9 @@ const EXPORTED: &[&str] = &[
     "hovercraft_archive_last_index",
     "hovercraft_archive_written_bytes_total",
     "hovercraft_log_lines_dropped_total",
+    "hovercraft_method_calls_total",
+    "hovercraft_method_errors_total",
+    "hovercraft_method_execution_seconds_total",
     "hovercraft_node_bundles_received_total",
     "hovercraft_node_checkpoints_saved_total",
     "hovercraft_node_local_reads_received_total",
@@ -206,6 +209,8 @@ fn declared_metrics() -> Reference {
         all.add(histogram.part, Kind::Histogram, histogram.label, described);
     }
     all.add_counters("operation", OperationCounters::describe());
+    let by_method = MethodCounters::describe().chain(MethodTimeCounters::describe());
+    all.add("method", Kind::Counter, Some("method"), by_method);
     all.add_counters("process", ProcessCounters::describe());
     all.add_gauges("process", ProcessGauges::describe());
     all.add_counters("snapshot_store", SnapshotStoreCounters::describe());

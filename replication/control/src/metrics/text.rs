@@ -135,7 +135,7 @@ impl Families {
         let Some((labels, samples)) = self.series(name) else {
             return;
         };
-        let value = if name.ends_with(MICROSECONDS_SUFFIX) {
+        let value = if split_label(name).0.ends_with(MICROSECONDS_SUFFIX) {
             (value as f64 / 1e6).to_string()
         } else {
             value.to_string()
@@ -162,10 +162,7 @@ impl Families {
     /// Returns the formatted labels and the samples for a `part.name` or `part.name.label`, unless
     /// it isn't exported.
     fn series(&mut self, name: &str) -> Option<(String, &mut Vec<String>)> {
-        let (name, label_value) = match name.match_indices('.').nth(1) {
-            Some((dot, _)) => (&name[..dot], &name[dot + 1..]),
-            None => (name, ""),
-        };
+        let (name, label_value) = split_label(name);
         let series = REFERENCE.series.get(name)?;
         let (metric_name, metric) = REFERENCE.metrics.get_key_value(&series.metric)?;
 
@@ -191,6 +188,14 @@ impl Families {
             }
         }
         text
+    }
+}
+
+/// Splits `part.name.label` into `part.name` and the label's value, which may be empty.
+fn split_label(name: &str) -> (&str, &str) {
+    match name.match_indices('.').nth(1) {
+        Some((dot, _)) => (&name[..dot], &name[dot + 1..]),
+        None => (name, ""),
     }
 }
 
@@ -227,6 +232,8 @@ mod tests {
                 counter("node.requests_refused_full", 3),
                 counter("socket.received_datagrams.peers", 6),
                 counter("disk.batches_waiting", 1),
+                counter("method.calls.email_us", 2),
+                counter("method.execution_us.add", 1_500_000),
                 counter("node.of_another_version", 1),
                 counter("socket.received_bytes.requests", 1),
             ],
@@ -244,6 +251,8 @@ mod tests {
              4\nhovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"peers\"\
              } 6\n",
             "hovercraft_node_requests_refused_total{group=\"7\",node=\"2\",reason=\"full\"} 3\n",
+            "method_calls_total{group=\"7\",node=\"2\",method=\"email_us\"} 2\n",
+            "method_execution_seconds_total{group=\"7\",node=\"2\",method=\"add\"} 1.5\n",
             "# TYPE hovercraft_disk_batches_waiting gauge\n",
             "hovercraft_node_is_leader{group=\"7\",node=\"2\"} 1\n",
         ] {

@@ -3,7 +3,7 @@ use std::fmt;
 use r2p2::{Address, Digest};
 use thiserror::Error;
 
-use super::Committed;
+use super::{CallerKey, Committed};
 use crate::id::LogIndex;
 use crate::log::settings::Skip;
 use crate::service::LOCAL_FAILURE;
@@ -20,8 +20,8 @@ pub struct ApplyPanic {
     pub identity: Digest,
     /// The client's address.
     pub client: Address,
-    /// The start of the request. Empty if a timer, session callback or upgrade failed.
-    pub body_start: Box<[u8]>,
+    /// The method and its caller. `None` if a timer, session callback or upgrade failed.
+    pub call: Option<(Box<str>, CallerKey)>,
     /// The panic message.
     pub message: Box<str>,
     /// Whether a migration to a new version failed. Such an entry can't be skipped.
@@ -34,7 +34,7 @@ impl fmt::Display for ApplyPanic {
             index,
             identity,
             client,
-            body_start,
+            call,
             message,
             is_upgrade,
         } = self;
@@ -56,13 +56,16 @@ impl fmt::Display for ApplyPanic {
         } else {
             format!("request {identity}")
         };
+        let call = match call {
+            Some((method, key)) => format!(" (method `{method}`, key {key})"),
+            None => String::new(),
+        };
         write!(
             f,
-            "the service panicked on entry {index}, {request} of client {client}: {message}. The \
-             request begins with \"{}\". Every node would panic on this entry. The cluster is \
-             halted until an operator skips the request with `hovercraft cluster skip {index}`, \
-             or restarts all nodes with a fixed build",
-            body_start.escape_ascii()
+            "the service panicked on entry {index}, {request} of client {client}{call}: \
+             {message}. Every node would panic on this entry. The cluster is halted until an \
+             operator skips the request with `hovercraft cluster skip {index}`, or restarts all \
+             nodes with a fixed build"
         )
     }
 }
@@ -90,8 +93,6 @@ impl Halt {
     }
 }
 
-const BODY_START_MAX: usize = 64;
-
 impl ApplyPanic {
     /// Whether a table couldn't be read from disk. The node then stops with the error from
     /// [`Store::check`](crate::table::Store::check).
@@ -105,16 +106,18 @@ impl ApplyPanic {
         self.message.starts_with(LOCAL_FAILURE)
     }
 
-    pub(super) fn new(operation: &Committed, Panic { cause, message }: Panic) -> Self {
-        let Committed {
-            index, entry, body, ..
-        } = operation;
-        let (context, quoted_body) = match cause {
-            Cause::Write => ("", &body[..body.len().min(BODY_START_MAX)]),
-            Cause::Timer(_) => (" (while handling a timer)", &[][..]),
-            Cause::SessionStart => (" (while handling a new session)", &[][..]),
-            Cause::SessionEnd => (" (while handling the end of a session)", &[][..]),
-            Cause::Upgrade => (" (while upgrading its state)", &[][..]),
+    pub(super) fn new(
+        operation: &Committed,
+        method: &str,
+        Panic { cause, message }: Panic,
+    ) -> Self {
+        let Committed { index, entry, .. } = operation;
+        let context = match cause {
+            Cause::Write => "",
+            Cause::Timer(_) => " (while handling a timer)",
+            Cause::SessionStart => " (while handling a new session)",
+            Cause::SessionEnd => " (while handling the end of a session)",
+            Cause::Upgrade => " (while upgrading its state)",
         };
         let message = message + context;
 
@@ -122,7 +125,7 @@ impl ApplyPanic {
             index: *index,
             identity: entry.request.identity,
             client: entry.request.client,
-            body_start: quoted_body.into(),
+            call: (cause == Cause::Write).then(|| (method.into(), CallerKey(entry.request.key))),
             message: message.into(),
             is_upgrade: cause == Cause::Upgrade,
         }

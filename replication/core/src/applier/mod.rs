@@ -6,6 +6,7 @@
 //! An entry's effect on `Replicated` depends only on the entry and on `Replicated` itself. Which
 //! node was chosen to answer the request only affects the packets that are sent.
 
+mod calls;
 mod config;
 pub(crate) mod digests;
 mod direct_read;
@@ -56,6 +57,8 @@ use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
+use calls::Calls;
+pub use calls::{Call, CallFailure, CallerKey, CountedMethod, MethodCounters};
 pub use config::ApplierConfig;
 pub use direct_read::{DirectRead, ExecutedReads};
 pub use effect::{ApplierCounters, Effect};
@@ -117,6 +120,7 @@ pub struct Applier {
     local_replies: Vec<LocalReply>,
     executed_reads: Option<ExecutedReads>,
     counters: ApplierCounters,
+    calls: Calls,
     table_destination: Destination,
     is_cold: bool,
     has_premature_row: bool,
@@ -154,6 +158,7 @@ impl Applier {
             ),
             slow_reads: SlowReads::new(config.workers, RunningReads::default()),
             running_reads: RunningReads::default(),
+            calls: Calls::new(&*service),
             replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
             local_replies: Vec::new(),
@@ -627,7 +632,7 @@ impl Applier {
             cause: panic.cause,
         });
         self.drop_waiting_reads(Unavailable::Halted(operation.index));
-        ApplyPanic::new(operation, panic)
+        ApplyPanic::new(operation, self.calls.name_of(&operation.body), panic)
     }
 
     #[inline(never)]
@@ -677,6 +682,8 @@ impl Applier {
 
         let previous = Arc::clone(&self.settings().service);
         self.replicated.change_settings(settings)?;
+        self.calls
+            .follow_version(self.replicated.service(), entry_context.index);
         self.reply_writer.apply_settings(self.replicated.settings());
         self.replicated.recheck_sessions(entry_context, &previous)?;
         self.replicated
@@ -761,6 +768,11 @@ impl Applier {
         reply.refuse(reason);
         self.replicated
             .record_reply(shared.session, operation, reply);
+        // Every node refuses a read, but only one would have executed it.
+        if shared.is_replier || !entry.read_only {
+            self.calls
+                .count(&operation.body, entry.request.key, shared.is_replier, reply);
+        }
 
         if shared.is_replier {
             self.reply_writer
@@ -828,8 +840,8 @@ impl Applier {
         }
 
         context.index = self.replicated.last_number() + 1;
-        // If a worker ran the request, the reply was sent when its job completed.
-        let should_reply = *is_replier && started.is_none();
+        // If a worker ran the request, it was answered and counted when its job completed.
+        let runs_here = started.is_none();
         let mut effect = if entry.read_only {
             Effect::Queried
         } else {
@@ -837,7 +849,7 @@ impl Applier {
         };
 
         let reply = self.reply_writer.cleared_reply();
-        if started.is_some() {
+        if !runs_here {
             if let Some(Started::Write(mut job)) = started.take() {
                 self.table_growth += job.table_growth();
                 let executed = job.retire(&mut self.replicated, reply);
@@ -851,7 +863,6 @@ impl Applier {
             effect = Effect::Skipped;
         } else if entry.read_only {
             let service = self.replicated.service();
-            let place = (index, &*context);
             // The service itself must complete a read that it has begun.
             let has_begun = self.pipeline.is_ahead(self.replicated.last_number());
             let slow_reads = (!has_begun).then_some(&self.slow_reads);
@@ -863,11 +874,18 @@ impl Applier {
                 return Ok(Effect::ReadElsewhere);
             }
             self.running_reads.enter(&entry.request);
-            let offer = run_query(service, slow_reads, place, body, reply, &mut self.counters);
+            let offer = run_query(
+                service,
+                slow_reads,
+                context,
+                body,
+                reply,
+                &mut self.counters,
+            );
             self.running_reads.leave();
             if let Some(offer) = offer {
                 let client = self.reply_writer.destination(entry.request.client);
-                self.add_slow_read(offer, Reader::logged(operation, client), place);
+                self.add_slow_read(offer, Reader::logged(operation, client), (index, &*context));
                 return Ok(effect);
             }
         } else if let Err(panic) = self.replicated.apply_write(*context, body, reply) {
@@ -878,9 +896,13 @@ impl Applier {
         if !entry.read_only || mutated!(ReadChangesState) {
             self.replicated.record_reply(*session, operation, reply);
         }
-        if should_reply {
-            self.reply_writer
-                .send_reply(&entry.request, index, &mut self.counters, send);
+        if runs_here {
+            self.calls
+                .count(body, entry.request.key, *is_replier, reply);
+            if *is_replier {
+                self.reply_writer
+                    .send_reply(&entry.request, index, &mut self.counters, send);
+            }
         }
         Ok(effect)
     }
@@ -1072,7 +1094,7 @@ impl Applier {
             run_query(
                 self.replicated.service(),
                 Some(&self.slow_reads),
-                (index, &context),
+                &context,
                 body,
                 reply,
                 &mut self.counters,
@@ -1089,6 +1111,7 @@ impl Applier {
 
         if !reply.needs_log_entry() || read.has_entry() {
             reply_writer::finish_reply(reply, &mut self.counters);
+            self.calls.count(body, request.key, true, reply);
             self.reply_writer
                 .send_reply(request, index, &mut self.counters, send);
         }
@@ -1116,7 +1139,9 @@ impl Applier {
                     let effect = self.add_slow_read(offer, Reader::Local(id, body.clone()), place);
                     return self.count_effect(effect);
                 }
-                LocalReply::from_reply(id, self.last_reply())
+                let reply = self.reply_writer.reply();
+                self.calls.count(body, Caller::NONE.key, true, reply);
+                LocalReply::from_reply(id, reply)
             }
             LocalQuery::Metrics => {
                 LocalReply::collect_metrics(id, self.replicated.service(), &mut self.counters)
@@ -1155,12 +1180,11 @@ impl Applier {
         body: &Bytes,
         may_use_view: bool,
     ) -> Option<ViewOffer> {
-        let index = self.applied();
         let reply = self.reply_writer.cleared_reply();
         let offer = run_query(
             self.replicated.service(),
             may_use_view.then_some(&self.slow_reads),
-            (index, context),
+            context,
             body,
             reply,
             &mut self.counters,
@@ -1217,9 +1241,13 @@ impl Applier {
         if mutated!(ViewTakenLate) && self.health.is_healthy() && self.is_at_index() {
             read.run_again(self.service());
         }
-        let finished =
-            self.slow_reads
-                .finish(read, &mut self.reply_writer, &mut self.counters, send);
+        let finished = self.slow_reads.finish(
+            read,
+            &mut self.reply_writer,
+            &mut self.counters,
+            &mut self.calls,
+            send,
+        );
         self.report_finished(finished);
     }
 
@@ -1392,6 +1420,7 @@ impl Applier {
             reply_writer: &mut self.reply_writer,
             slow_reads: &mut self.slow_reads,
             counters: &mut self.counters,
+            calls: &mut self.calls,
             running_reads: &self.running_reads,
             health: &self.health,
             meter: &self.meter,
@@ -1480,6 +1509,8 @@ impl Applier {
         recount_tables();
 
         self.health.record_restore(restored.is_ok());
+        self.calls
+            .follow_version(self.replicated.service(), self.replicated.applied());
         if !mutated!(RestoredSettingsIgnored) {
             self.reply_writer.apply_settings(self.replicated.settings());
         }
@@ -1519,6 +1550,7 @@ impl Applier {
         }
 
         self.reply_writer.apply_settings(self.replicated.settings());
+        self.calls.follow_version(self.replicated.service(), 0);
         self.health = Health::default();
         self.pipeline.reset();
         Effect::Settings
@@ -1667,6 +1699,25 @@ impl Applier {
         &self.counters
     }
 
+    /// The calls and errors of each method, which aren't replicated. New methods are appended.
+    #[inline]
+    pub fn methods(&self) -> &[CountedMethod] {
+        self.calls.methods()
+    }
+
+    /// Takes the latest call that was counted, so that the driver can charge it with its time.
+    #[inline]
+    pub fn take_call(&mut self) -> Option<Call> {
+        self.calls.take_latest()
+    }
+
+    /// Takes the latest call that this node answered with a [failure](Call::failure). The driver
+    /// logs it, because limiting the rate needs a clock.
+    #[inline]
+    pub fn take_failed_call(&mut self) -> Option<Call> {
+        self.calls.take_latest_failed()
+    }
+
     /// The cluster settings as of the applied index.
     pub fn settings(&self) -> &Settings {
         self.replicated.settings()
@@ -1708,7 +1759,7 @@ fn skip_operation(Committed { index, entry, .. }: &Committed, reply: &mut Reply)
 fn run_query(
     service: &dyn Machine,
     slow_reads: Option<&SlowReads>,
-    (index, context): (LogIndex, &QueryContext),
+    context: &QueryContext,
     body: &Bytes,
     reply: &mut Reply,
     counters: &mut ApplierCounters,
@@ -1721,7 +1772,7 @@ fn run_query(
         None
     });
     offer.unwrap_or_else(|message| {
-        reply_writer::fail_read(index, &message, reply, counters);
+        reply_writer::fail_read(&message, reply, counters);
         None
     })
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use r2p2::wire::Timing;
 use r2p2::{Address, Instant};
 
+use super::calls::Calls;
 use super::reply_writer::{self, HeaderFields, ReplyWriter, Response};
 use super::{ApplierCounters, Committed, DirectRead, LocalReadId, LocalReply, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
-use crate::service::Reply;
+use crate::service::{Caller, Reply};
 
 /// A read, by who gets its reply.
 #[derive(Debug)]
@@ -71,11 +72,12 @@ impl Reader {
         result: ReadResult<'_>,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
+        calls: &mut Calls,
         send: &mut Transmit<'_>,
     ) -> Finished {
         let reply = result.reply;
         if let Some(message) = &result.panic {
-            reply_writer::fail_read(result.index, message, reply, counters);
+            reply_writer::fail_read(message, reply, counters);
         }
 
         match self {
@@ -85,14 +87,16 @@ impl Reader {
             Self::Client(read) if reply.needs_log_entry() && !read.has_entry() => Finished::Done,
             Self::Client(read) => {
                 reply_writer::finish_reply(reply, counters);
+                calls.count_read_at(result.index, &read.body, read.request.key, reply);
                 let timing = Timing::of_response(read.received, read.mark);
                 let header = result.header.with_timing(Some(timing));
                 let response = Response::from_reply(result.index, reply);
                 reply_writer.send_as(header, &read.request, &response, counters, send);
                 Finished::Done
             }
-            Self::Local(id, _) => {
+            Self::Local(id, body) => {
                 reply_writer::finish_reply(reply, counters);
+                calls.count_read_at(result.index, &body, Caller::NONE.key, reply);
                 Finished::Local(LocalReply::from_reply(id, reply))
             }
         }

@@ -507,13 +507,7 @@ pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
     }
 }
 
-pub(super) fn fail_read(
-    index: LogIndex,
-    message: &str,
-    reply: &mut Reply,
-    counters: &mut ApplierCounters,
-) {
-    tracing::warn!(index, message, "the service panicked in a query");
+pub(super) fn fail_read(message: &str, reply: &mut Reply, counters: &mut ApplierCounters) {
     counters.reads_panicked += 1;
     reply.fail_with_panic(message);
 }

@@ -12,6 +12,7 @@ use std::fmt;
 use bytes::Bytes;
 use r2p2::Instant;
 
+use super::calls::Calls;
 use super::reader::{Finished, ReadResult, Reader};
 use super::reply_writer::{HeaderFields, ReplyWriter};
 use super::{
@@ -266,6 +267,7 @@ impl SlowReads {
         mut read: SlowRead,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
+        calls: &mut Calls,
         send: &mut Transmit<'_>,
     ) -> Finished {
         let request = self.running.remove(&read.number).flatten();
@@ -283,7 +285,7 @@ impl SlowReads {
             panic: read.panic,
             expiry: read.expiry,
         };
-        reader.answer(result, reply_writer, counters, send)
+        reader.answer(result, reply_writer, counters, calls, send)
     }
 
     /// Drops the waiting reads, because the next state may be older than they require. Running

@@ -29,8 +29,8 @@ use super::schema::{
 };
 use super::version::Schemas;
 use super::{
-    Class, ClientId, Context, Descriptor, Machine, Metrics, Partitions, QueryContext, Reply,
-    Service, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
+    Class, ClientId, Context, Descriptor, Machine, MethodTable, Metrics, Partitions, QueryContext,
+    Reply, Service, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
 use crate::service::table::{self, LayoutsGuard, Summary, scope};
@@ -412,6 +412,13 @@ impl<S: Service> StateMachine for Typed<S> {
         match &self.active_version {
             ActiveVersion::Previous(previous) => previous.metrics(metrics),
             _ => self.service.metrics(metrics),
+        }
+    }
+
+    fn methods(&self) -> MethodTable {
+        match &self.active_version {
+            ActiveVersion::Previous(previous) => previous.methods(),
+            _ => MethodTable::of::<S>(),
         }
     }
 

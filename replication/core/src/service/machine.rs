@@ -5,8 +5,8 @@ use std::io::Read;
 use bytes::Bytes;
 
 use super::{
-    Class, ClientId, Context, Descriptor, Metrics, Partitions, QueryContext, Reply, SessionEnd,
-    ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
+    Class, ClientId, Context, Descriptor, MethodTable, Metrics, Partitions, QueryContext, Reply,
+    SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::service::table::Summary;
 
@@ -79,6 +79,9 @@ pub trait Machine: Any + Send {
 
     /// See [`StateMachine::metrics`].
     fn metrics(&self, metrics: &mut Metrics);
+
+    /// See [`StateMachine::methods`].
+    fn methods(&self) -> MethodTable;
 
     /// See [`StateMachine::tables`].
     fn tables(&self, is_needed: bool) -> Option<Summary>;
@@ -215,6 +218,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn metrics(&self, metrics: &mut Metrics) {
         self.0.metrics(metrics);
+    }
+
+    fn methods(&self) -> MethodTable {
+        self.0.methods()
     }
 
     fn tables(&self, is_needed: bool) -> Option<Summary> {

@@ -69,6 +69,26 @@ impl Default for MethodTable {
 }
 
 impl MethodTable {
+    /// The name under which nodes count requests that call no known method.
+    pub const UNKNOWN: &str = "(unknown)";
+
+    /// Describes a byte-level service whose requests start with one of these bytes, which must be
+    /// below 128. Without any, this is the default.
+    pub fn by_first_byte(operations: &[(u8, &str)]) -> Self {
+        let mut table = Self::default();
+        let Some(last) = operations.iter().map(|(byte, _)| *byte).max() else {
+            return table;
+        };
+
+        table.names = vec![Self::UNKNOWN.to_owned()];
+        table.methods = vec![0; usize::from(last) + 1];
+        for &(byte, name) in operations {
+            table.methods[usize::from(byte)] = table.names.len();
+            table.names.push(name.to_owned());
+        }
+        table
+    }
+
     /// Describes the methods of `S`.
     pub fn of<S: Service>() -> Self {
         // No node starts with such a service, and the error is reported there.

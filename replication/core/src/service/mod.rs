@@ -129,6 +129,11 @@ pub trait StateMachine: Send + 'static {
     /// The maximum number of requests that have [begun](Self::begin) but not yet completed.
     const IN_FLIGHT_MAX: usize = 0;
 
+    /// Names the operations in metrics and logs, by a request's first byte. See
+    /// [`MethodTable::by_first_byte`].
+    #[doc(hidden)]
+    const OPERATIONS: &'static [(u8, &'static str)] = &[];
+
     /// Decides whether a request is a read or a write.
     ///
     /// This runs before the request has a position in the log, so it must depend on the bytes
@@ -184,7 +189,7 @@ pub trait StateMachine: Send + 'static {
     /// it.
     ///
     /// # Panics
-    /// A panic would recur on every node, so the node logs the entry and the request, and the
+    /// A panic would recur on every node, so the node logs the entry and the caller, and the
     /// cluster executes nothing after it. To resume, deploy a fixed binary or skip the entry with
     /// `hovercraft cluster skip` (docs/internals/protocol/divergence.md#panics).
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply);
@@ -381,6 +386,12 @@ pub trait StateMachine: Send + 'static {
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let _ = is_needed;
         None
+    }
+
+    /// Describes the methods of the active version. Only wrappers override this.
+    #[doc(hidden)]
+    fn methods(&self) -> MethodTable {
+        MethodTable::by_first_byte(Self::OPERATIONS)
     }
 
     /// Returns the partitions of a `Parallel` service. Only wrappers override this.

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::reasons::KEY_REUSED;
 use hovercraft_core::service::{
-    Descriptor, Effects, Machine, Metrics, Partitions, ShortRead, SnapshotView, Versions,
-    ViewOffer, time_use,
+    Descriptor, Effects, Machine, MethodTable, Metrics, Partitions, ShortRead, SnapshotView,
+    Versions, ViewOffer, time_use,
 };
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
@@ -186,6 +186,10 @@ impl Machine for Observed {
 
     fn versions(&self, name: &str) -> Result<Versions, String> {
         self.machine.versions(name)
+    }
+
+    fn methods(&self) -> MethodTable {
+        self.machine.methods()
     }
 
     fn set_active_version(&mut self, active: &Descriptor) {

@@ -4,6 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Instant;
 
+use crate::applier::calls::Calls;
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::reader::{Finished, ReadResult, Reader};
 use crate::applier::replicated::Replicated;
@@ -119,11 +120,12 @@ impl Job {
         Some(&self.task.reader.as_ref()?.remote()?.request)
     }
 
-    /// Sends the reply if this node is the replier, unless a write panicked.
+    /// Counts the call and sends the reply if this node is the replier, unless a write panicked.
     pub(super) fn answer(
         &mut self,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
+        calls: &mut Calls,
         send: &mut Transmit<'_>,
     ) -> Finished {
         let Task { index, header, .. } = self.task;
@@ -135,13 +137,18 @@ impl Job {
                 panic: self.panic.take(),
                 expiry: self.expiry,
             };
-            return reader.answer(result, reply_writer, counters, send);
+            return reader.answer(result, reply_writer, counters, calls, send);
         }
 
         reply_writer::finish_reply(&mut self.reply, counters);
-        if let Some(request) = &self.task.writer
-            && !self.has_panicked()
-        {
+        if self.has_panicked() {
+            return Finished::Done;
+        }
+
+        let key = self.task.context.caller.key;
+        let is_replier = self.task.writer.is_some();
+        calls.count(&self.task.body, key, is_replier, &self.reply);
+        if let Some(request) = &self.task.writer {
             let response = Response::from_reply(index, &self.reply);
             reply_writer.send_as(header, request, &response, counters, send);
         }

@@ -21,6 +21,7 @@ use std::time::Duration;
 use r2p2::wire::{Items, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
+use super::calls::Calls;
 use super::health::Health;
 use super::reader::Finished;
 use super::replicated::Replicated;
@@ -135,6 +136,7 @@ pub(super) struct BorrowedApplier<'a> {
     pub(super) reply_writer: &'a mut ReplyWriter,
     pub(super) slow_reads: &'a mut SlowReads,
     pub(super) counters: &'a mut ApplierCounters,
+    pub(super) calls: &'a mut Calls,
     pub(super) running_reads: &'a RunningReads,
     pub(super) health: &'a Health,
     pub(super) meter: &'a Meter,
@@ -611,7 +613,7 @@ impl Scheduler {
         if let Some(read) = job.client_read() {
             applier.running_reads.remove_job(read);
         }
-        let finished = job.answer(applier.reply_writer, applier.counters, send);
+        let finished = job.answer(applier.reply_writer, applier.counters, applier.calls, send);
         if job.cost() >= LONG_COST {
             self.running_long_jobs -= 1;
         }

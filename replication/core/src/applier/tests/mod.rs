@@ -1,5 +1,6 @@
 mod bundles;
 mod callbacks;
+mod calls;
 mod client_hellos;
 mod execution;
 mod pipeline;

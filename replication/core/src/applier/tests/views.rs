@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
+use super::calls::counted;
 use super::*;
 use crate::applier::slow_reads::WAITING_MAX;
 use crate::service::table::bytewise::MERGES_PER_VIEW_MAX;
@@ -80,6 +81,19 @@ fn writes_and_snapshots_continue_and_the_reply_is_that_of_the_reads_entry() {
     let reply = only(node.finish());
     assert_eq!((reply.to, decode(&reply.body)), (translated, Ok(1_u64)));
     assert!(node.applier.is_idle());
+}
+
+#[test]
+fn a_read_on_a_view_is_counted_once_when_it_finishes() {
+    let mut node = Driven::new(1);
+    node.log(Fail);
+    node.read_locally(Count);
+    assert_eq!(node.applier.take_call(), None);
+
+    node.finish();
+    node.finish();
+    assert_eq!(counted(&node.applier, "Fail"), [1, 1, 1, 1]);
+    assert_eq!(counted(&node.applier, "Count"), [1, 0, 1, 0]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! What may overtake a long request, and the scheduler's limits. The simulator checks the results.
 
+use super::calls::counted;
 use super::*;
 use crate::service::{Bytewise, Needs, Parallel, ParallelMachine};
 
@@ -37,6 +38,7 @@ fn only_independent_requests_overtake_a_long_write() {
     node.finish(0);
     assert_eq!(node.answers, ["xy", "ab", "abc"]);
     assert!(node.applier.applied() == 3 && node.applier.is_idle());
+    assert_eq!(counted(&node.applier, "request"), [3, 0, 3, 0]);
 }
 
 #[test]

@@ -74,6 +74,7 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
 
 impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     const VERSION: u32 = M::VERSION;
+    const OPERATIONS: &'static [(u8, &'static str)] = M::OPERATIONS;
 
     fn classify(request: &[u8]) -> Class {
         M::classify(request)

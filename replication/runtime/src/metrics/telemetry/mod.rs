@@ -14,11 +14,17 @@
 //! Each operation has only one replier, so you can add up the nodes' histograms to get the
 //! cluster's. The clock is read only once per iteration of the network loop and once per execution.
 //! A stage that begins and ends in the same iteration therefore appears to take no time.
+//!
+//! The same clock readings give the execution time of each method, on every node that executes it.
+//! Only a bundle with writes has no reading per operation, so it is sampled as a profiler would:
+//! each tick of the coarse clock is charged to the operation during which it happened.
 
+mod methods;
 mod recorder;
 mod stopwatch;
 mod trace;
 
+pub use methods::{MethodTimeCounters, method_counter_name};
 pub(crate) use recorder::Recorder;
 pub use recorder::{OperationCounters, STAGES, TOTAL_HISTOGRAM_NAME, stage_histogram_name};
 pub(crate) use stopwatch::{StageTimes, Stopwatch};

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use hovercraft_core::applier::SLICE;
+use hovercraft_core::applier::{Applier, SLICE};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::Histogram;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
+use super::methods::MethodTimes;
 use super::stopwatch::StageTimes;
 use super::trace::Trace;
 
@@ -83,6 +84,9 @@ pub(crate) struct Recorder {
     stages: [Histogram; 4],
     total: Histogram,
     next_log_at: Instant,
+    methods: MethodTimes,
+    /// When this thread started the work that [`end_lap`](Self::end_lap) will measure.
+    lap_started_at: Instant,
     pub(crate) counters: OperationCounters,
 }
 
@@ -96,7 +100,54 @@ impl Recorder {
             stages: STAGES.map(|stage| Histogram::new(&stage_histogram_name(stage))),
             total: Histogram::new(TOTAL_HISTOGRAM_NAME),
             next_log_at: Instant::ZERO,
+            methods: MethodTimes::default(),
+            lap_started_at: clock.now(),
             counters: OperationCounters::default(),
+        }
+    }
+
+    /// Keeps the time until `now`, which was spent on I/O or waiting, from being charged to a call.
+    #[inline]
+    pub(crate) fn start_lap(&mut self, now: Instant) {
+        self.lap_started_at = now;
+    }
+
+    /// [Charges](Self::charge_call) the time since the lap started, and starts the next one.
+    #[inline]
+    pub(crate) fn end_lap(
+        &mut self,
+        applier: &mut Applier,
+        now: Instant,
+        stage_times: &mut Option<StageTimes>,
+    ) {
+        let started_at = std::mem::replace(&mut self.lap_started_at, now);
+        let nanos = now.as_nanos().saturating_sub(started_at.as_nanos());
+        self.charge_call(applier, nanos, stage_times);
+    }
+
+    /// Charges `nanos` to the applier's latest call, unless that has been charged already. Also
+    /// notes the call in `stage_times`, and logs any failed call.
+    #[inline]
+    pub(crate) fn charge_call(
+        &mut self,
+        applier: &mut Applier,
+        nanos: u64,
+        stage_times: &mut Option<StageTimes>,
+    ) {
+        let Some(call) = applier.take_call() else {
+            return;
+        };
+        self.methods.charge(applier.methods(), call.method(), nanos);
+        if let Some(times) = stage_times
+            && nanos >= times.call_nanos
+        {
+            times.call = Some(call);
+            times.call_nanos = nanos;
+        }
+
+        if let Some(failed) = applier.take_failed_call() {
+            self.methods
+                .log_failure(self.node, self.lap_started_at, applier.methods(), failed);
         }
     }
 
@@ -132,6 +183,7 @@ impl Recorder {
                 sample.executed_at(),
                 now,
             ];
+            let method = || stage_times.call.map(|call| self.methods.name(call));
 
             if stage_times.is_traced {
                 // Only the replier goes through the last stage.
@@ -141,7 +193,7 @@ impl Recorder {
                     &times[..=EXECUTED]
                 };
                 let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
-                trace.emit_node_spans(self.node, stage_times, &STAGES, times);
+                trace.emit_node_spans(self.node, stage_times, method(), &STAGES, times);
             }
             if !stage_times.is_replier || stage_times.operations == 0 {
                 continue;
@@ -163,8 +215,14 @@ impl Recorder {
             self.counters.slow += u64::from(stage_times.operations);
             if now >= self.next_log_at {
                 self.next_log_at = now + LOG_INTERVAL;
+                let key = stage_times
+                    .call
+                    .map(|call| tracing::field::display(call.key()));
                 tracing::warn!(
                     node = %self.node,
+                    method = method(),
+                    key,
+                    method_us = stage_times.call_nanos / 1000,
                     index = stage_times.index,
                     total_us = total_ns / 1000,
                     order_us = nanos(RECEIVED, ORDERED) / 1000,
@@ -177,6 +235,10 @@ impl Recorder {
             }
         }
         self.unanswered.clear();
+    }
+
+    pub(crate) fn method_counters(&self, applier: &Applier) -> Vec<(String, u64)> {
+        self.methods.counters(applier.methods())
     }
 
     pub(crate) fn histograms(&self) -> Vec<Histogram> {

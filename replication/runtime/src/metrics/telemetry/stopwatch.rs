@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Committed, DirectRead, Work};
+use hovercraft_core::applier::{Call, Committed, DirectRead, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::EntryKind;
@@ -28,6 +28,10 @@ pub(crate) struct StageTimes {
     pub(super) is_traced: bool,
     /// Only set if the operation is traced.
     pub(super) is_leader: bool,
+    /// The call that took the longest, since a bundle has several. `None` if none reached the
+    /// service, as with a duplicate.
+    pub(super) call: Option<Call>,
+    pub(super) call_nanos: u64,
 }
 
 impl StageTimes {
@@ -55,6 +59,8 @@ impl StageTimes {
         Self {
             operations: 1,
             is_traced: self.is_traced && is_last,
+            call: None,
+            call_nanos: 0,
             ..self
         }
     }

@@ -19,8 +19,8 @@ use super::stopwatch::StageTimes;
 /// The `tracing` target of sampled operations.
 ///
 /// Every span has the fields `name`, `trace_id`, `span_id`, `parent_id` (0 for the client),
-/// `start_unix_ns`, `duration_ns` and `index`. Nodes add `node` and `replier`; the client adds
-/// `attempts`.
+/// `start_unix_ns`, `duration_ns` and `index`. Nodes add `node` and `replier`, and on the nodes
+/// that execute the call also `method`, `key` and any `failure`. The client adds `attempts`.
 pub const TRACE_TARGET: &str = "hovercraft::trace";
 
 /// Id of the client's span, the parent of the nodes' spans.
@@ -62,6 +62,7 @@ impl Trace {
         &self,
         node: NodeId,
         stage_times: &StageTimes,
+        method: Option<&str>,
         stages: &[&str],
         times: &[Instant],
     ) {
@@ -83,6 +84,13 @@ impl Trace {
             .entered();
         span.record("node", node.0)
             .record("replier", stage_times.is_replier);
+        if let Some(call) = stage_times.call {
+            span.record("method", method)
+                .record("key", tracing::field::display(call.key()));
+            if let Some(failure) = call.failure() {
+                span.record("failure", failure.name());
+            }
+        }
 
         let mut durations = Vec::new();
         let stage_bounds = stages.iter().zip(times.windows(2));
@@ -110,6 +118,9 @@ impl Trace {
             node = Empty,
             replier = Empty,
             attempts = Empty,
+            method = Empty,
+            key = Empty,
+            failure = Empty,
         )
     }
 }

@@ -165,6 +165,7 @@ impl Inline {
         let mut deadline = earliest_deadline.max(started_at + SLICE);
 
         let mut now = started_at;
+        self.recorder.start_lap(now);
         while now < deadline
             && let ApplierSlot::Ready(applier) = &mut self.applier
         {
@@ -186,6 +187,7 @@ impl Inline {
                         break;
                     }
                     now = self.clock.now();
+                    self.recorder.end_lap(applier, now, &mut None);
                     continue;
                 }
             }
@@ -218,7 +220,8 @@ impl Inline {
                 _ => {
                     applier.look_ahead(jobs.iter().map(|job| &job.work));
                     let reads_before = reads_executed(applier);
-                    match execute_first(applier, jobs, self.clock, started_at, replies) {
+                    let recorder = &mut self.recorder;
+                    match execute_first(applier, jobs, self.clock, started_at, replies, recorder) {
                         Ok(times) => stage_times = times,
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
@@ -230,6 +233,9 @@ impl Inline {
             if now >= job_started_at + SLOW_READ && (has_read || is_entry) {
                 let limit = if has_read { SLOW_READ } else { SLOW_ENTRY };
                 self.overrun = now.since(job_started_at).checked_sub(limit);
+            }
+            if let ApplierSlot::Ready(applier) = &mut self.applier {
+                self.recorder.end_lap(applier, now, &mut stage_times);
             }
             self.recorder.record_executed(now, stage_times);
         }

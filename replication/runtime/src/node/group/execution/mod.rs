@@ -14,7 +14,7 @@ use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::snapshot::SnapshotRequest;
-use hovercraft_platform::machine::coarse_ticks;
+use hovercraft_platform::machine::coarse_nanos;
 use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -64,12 +64,14 @@ fn split_first_bundle(jobs: &mut VecDeque<Job>) {
 /// remaining operations stay at the front of `jobs`.
 ///
 /// Returns the stage times to record, unless the job was interrupted or the applier is halted.
+/// The caller must then [end the lap](Recorder::end_lap), which times the last operation.
 fn execute_first(
     applier: &mut Applier,
     jobs: &mut VecDeque<Job>,
     clock: Clock,
     started_at: Instant,
     replies: &mut TransmitBatch,
+    recorder: &mut Recorder,
 ) -> Result<Option<StageTimes>, ApplyPanic> {
     let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
     let slow_reads_before = slow_read_count(applier);
@@ -84,24 +86,39 @@ fn execute_first(
         return Ok(job.stage_times);
     };
 
-    // Only a bundle can be interrupted, so a single operation doesn't need the clock.
-    let mut last_tick = if committed.count() > 1 {
-        coarse_ticks()
-    } else {
-        0
-    };
-    let mut should_continue = |_: &mut Applier, operation: &Committed, effect| {
-        // Reading the precise clock would slow a small write by a tenth, so writes check it only
-        // when the coarse clock ticks. Reads always check, because slow ones must be answered in
-        // parts so that the client spreads them over the nodes.
-        let mut has_ticked = || std::mem::replace(&mut last_tick, coarse_ticks()) != last_tick;
-        let should_check_clock =
-            !operation.part.is_last && (effect == Effect::Queried || has_ticked());
-        !should_check_clock || clock.now() < started_at + operation.slice()
+    // Reading the precise clock would slow a small write by a tenth, so a bundle with writes
+    // watches the coarse clock instead. The operation during which that ticks is charged with the
+    // whole tick. This is right on average, and an operation that outlasts a tick is never missed.
+    // The choice must not depend on how long the operations take, or the totals would be biased.
+    let is_sampled = committed.count() > 1 && !committed.entry.read_only;
+    let mut last_tick = if is_sampled { coarse_nanos() } else { 0 };
+    let mut should_continue = |applier: &mut Applier, operation: &Committed, effect: Effect| {
+        let tick = if is_sampled { coarse_nanos() } else { 0 };
+        let has_ticked = tick != last_tick;
+        if has_ticked {
+            recorder.charge_call(applier, tick.saturating_sub(last_tick), stage_times);
+            last_tick = tick;
+        }
+
+        // Reads always check the precise clock, because slow ones must be answered in parts so that
+        // the client spreads them over the nodes.
+        let should_check_clock = has_ticked || effect == Effect::Queried;
+        if !should_check_clock || operation.part.is_last {
+            return true;
+        }
+        let now = clock.now();
+        if !is_sampled {
+            recorder.end_lap(applier, now, stage_times);
+        }
+        now < started_at + operation.slice()
     };
 
     let tick_started_at = (committed.entry.kind == EntryKind::Tick).then(|| clock.now());
     let result = applier.apply(committed, send, &mut should_continue);
+    if is_sampled {
+        // Otherwise the end of the lap would charge the whole bundle to its last operation.
+        recorder.charge_call(applier, 0, stage_times);
+    }
     exclude_slow_reads(stage_times, applier, slow_reads_before);
     let stage_times = *stage_times;
     match result {
@@ -257,6 +274,7 @@ impl Report {
     pub(super) fn collect(applier: &Applier, recorder: &Recorder) -> Self {
         let counters = with_prefix("applier", applier.counters().iter())
             .chain(with_prefix("operation", recorder.counters.iter()))
+            .chain(recorder.method_counters(applier))
             .collect();
         Self {
             applied: applier.applied(),

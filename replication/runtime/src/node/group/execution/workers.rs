@@ -36,17 +36,25 @@ pub(super) fn poll_budget(clock: Clock, workers: usize) -> impl FnMut() -> bool 
     }
 }
 
-enum Task {
+enum Request {
     Job(Box<Job>),
     Read(Box<SlowRead>),
 }
 
+struct Task {
+    request: Request,
+    /// How long the request ran, without its waits in the queues.
+    nanos: u64,
+}
+
 impl Task {
-    fn run(&mut self) {
-        match self {
-            Self::Job(job) => job.run(),
-            Self::Read(read) => read.run(),
+    fn run(&mut self, clock: Clock) {
+        let started_at = clock.now();
+        match &mut self.request {
+            Request::Job(job) => job.run(),
+            Request::Read(read) => read.run(),
         }
+        self.nanos = clock.now().as_nanos().saturating_sub(started_at.as_nanos());
     }
 }
 
@@ -112,7 +120,7 @@ impl Workers {
     }
 
     /// Steps the applier's scheduler, or collects finished jobs. Returns `false` if there was
-    /// nothing to do.
+    /// nothing to do, and otherwise the caller must [end the lap](Recorder::end_lap).
     pub(super) fn advance(
         &mut self,
         applier: &mut Applier,
@@ -121,12 +129,16 @@ impl Workers {
     ) -> Result<bool, RunError> {
         let slow_reads_before = slow_read_count(applier);
         match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
-            Ok(Some(Step::Dispatch(job))) => self.dispatch(Task::Job(job)),
+            Ok(Some(Step::Dispatch(job))) => self.dispatch(Request::Job(job)),
             Ok(Some(Step::Read(read))) => self.dispatch_read(read),
             Ok(Some(Step::Executed(ticket, _))) => {
                 let mut stage_times = self.stage_times.remove(&ticket);
                 exclude_slow_reads(&mut stage_times, applier, slow_reads_before);
-                self.record_executed(stage_times, recorder);
+                if stage_times.is_some() {
+                    let now = self.clock.now();
+                    recorder.end_lap(applier, now, &mut stage_times);
+                    recorder.record_executed(now, stage_times);
+                }
             }
             Ok(Some(Step::Retired)) => {}
             Ok(None) => return Ok(self.collect(applier, replies, recorder)),
@@ -154,29 +166,28 @@ impl Workers {
         let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
         while let Some(task) = self.finished.pop() {
             self.outstanding -= 1;
-            match task {
-                Task::Job(job) => {
+            let mut stage_times = match task.request {
+                Request::Job(job) => {
                     let stage_times = self.stage_times.remove(&job.ticket());
-                    self.record_executed(stage_times, recorder);
                     applier.complete(job, send);
+                    stage_times
                 }
-                Task::Read(read) => {
+                Request::Read(read) => {
                     self.outstanding_view_reads -= 1;
                     if let Some(next) = self.parked_view_reads.pop_front() {
                         self.dispatch_read(next);
                     }
-                    self.record_executed(read.received().map(StageTimes::of_slow_read), recorder);
+                    let stage_times = read.received().map(StageTimes::of_slow_read);
                     applier.finish_slow_read(*read, send);
+                    stage_times
                 }
+            };
+            recorder.charge_call(applier, task.nanos, &mut stage_times);
+            if stage_times.is_some() {
+                recorder.record_executed(self.clock.now(), stage_times);
             }
         }
         finished_count > 0
-    }
-
-    fn record_executed(&self, stage_times: Option<StageTimes>, recorder: &mut Recorder) {
-        if stage_times.is_some() {
-            recorder.record_executed(self.clock.now(), stage_times);
-        }
     }
 
     fn dispatch_read(&mut self, read: Box<SlowRead>) {
@@ -184,13 +195,14 @@ impl Workers {
             self.parked_view_reads.push_back(read);
         } else {
             self.outstanding_view_reads += 1;
-            self.dispatch(Task::Read(read));
+            self.dispatch(Request::Read(read));
         }
     }
 
-    /// Hands `job` to a worker, starting one if needed. If no thread can be started, the job runs
-    /// on the calling thread.
-    fn dispatch(&mut self, mut job: Task) {
+    /// Hands `request` to a worker, starting one if needed. If no thread can be started, it runs on
+    /// the calling thread.
+    fn dispatch(&mut self, request: Request) {
+        let mut job = Task { request, nanos: 0 };
         self.outstanding += 1;
 
         let threads_max = self.count_max.max(self.outstanding_view_reads + 1);
@@ -199,7 +211,7 @@ impl Workers {
         }
 
         if self.threads.is_empty() {
-            job.run();
+            job.run(self.clock);
             self.finished.push(job);
         } else {
             self.queue.push(job);
@@ -214,7 +226,7 @@ impl Workers {
         let work = move || {
             set_priority(Priority::Background);
             while let Some(mut job) = queue.take(poll_budget(clock, count_max)) {
-                job.run();
+                job.run(clock);
                 if queue.finish(job) {
                     wake();
                 }

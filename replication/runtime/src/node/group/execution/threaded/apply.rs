@@ -247,6 +247,8 @@ impl ApplyThread {
             if self.applier.is_cold() || last_flush != Some(self.last_flush) {
                 last_flush = Some(self.last_flush);
                 unprefetched = self.prefetch(batch, unprefetched, inbox)?;
+                // This also follows every wait, which must not count as execution time.
+                self.recorder.start_lap(self.clock.now());
             }
 
             let queued_work = batch.iter().map(|job| &job.work);
@@ -345,7 +347,9 @@ impl ApplyThread {
         }
 
         self.has_unflushed_work = true;
-        if self.clock.now() >= self.last_flush + SLICE {
+        let now = self.clock.now();
+        self.recorder.end_lap(&mut self.applier, now, &mut None);
+        if now >= self.last_flush + SLICE {
             self.flush()?;
         }
         Ok(true)
@@ -386,6 +390,7 @@ impl ApplyThread {
                 self.clock,
                 self.last_flush,
                 &mut self.replies,
+                &mut self.recorder,
             ) {
                 Ok(times) => stage_times = times,
                 Err(panic) => self.on_panic.handle(panic)?,
@@ -393,6 +398,8 @@ impl ApplyThread {
         }
 
         let now = self.clock.now();
+        self.recorder
+            .end_lap(&mut self.applier, now, &mut stage_times);
         self.recorder.record_executed(now, stage_times);
 
         let can_delay_flush = self.applier.has_pipeline()
@@ -434,6 +441,7 @@ impl ApplyThread {
 
         let now = self.clock.now();
         self.recorder.record_replies_sent(now);
+        self.recorder.start_lap(now);
         self.publish_progress(now);
         Ok(())
     }

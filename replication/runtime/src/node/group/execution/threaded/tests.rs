@@ -148,6 +148,7 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
         },
         ApplierConfig::new(NodeId(1)),
     );
+    let mut recorder = Recorder::new(NodeId(1), clock, 100);
     let mut run = |jobs: &mut VecDeque<Job>| {
         execute_first(
             &mut applier,
@@ -155,6 +156,7 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
             clock,
             clock.now(),
             &mut TransmitBatch::new(),
+            &mut recorder,
         )
         .unwrap()
     };
@@ -191,6 +193,40 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
         ),
         (&vec![2, 3, 4], 2)
     );
+}
+
+#[test]
+fn a_slow_write_in_the_middle_of_a_bundle_is_charged_to_its_own_method() {
+    let gate = Arc::new(Gate::default());
+    let clock = Clock::new();
+    gate.open();
+    let mut applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
+    let mut recorder = Recorder::new(NodeId(1), clock, 100);
+    let mut jobs = VecDeque::from(session_with_bundle_of(["fast", "slow", "fast"]).map(job));
+
+    // With a slice that doesn't end, the bundle executes in one go.
+    let started_at = clock.now() + GUARD;
+    let replies = &mut TransmitBatch::new();
+    while !jobs.is_empty() {
+        execute_first(
+            &mut applier,
+            &mut jobs,
+            clock,
+            started_at,
+            replies,
+            &mut recorder,
+        )
+        .unwrap();
+    }
+    assert_eq!(applier.take_call(), None, "the lap has nothing to charge");
+
+    let counters = recorder.method_counters(&applier);
+    let value = |name: &str| counters.iter().find(|(found, _)| found == name).unwrap().1;
+    assert_eq!(
+        ["method.calls.fast", "method.calls.slow"].map(value),
+        [2, 1]
+    );
+    assert!(value("method.execution_us.slow") > 0, "{counters:?}");
 }
 
 #[test]
@@ -231,6 +267,10 @@ fn job(work: Work) -> Job {
 
 /// Returns an entry that opens a session, and a bundle of three slow writes in that session.
 fn session_with_bundle() -> [Work; 2] {
+    session_with_bundle_of(["slow"; 3])
+}
+
+fn session_with_bundle_of(requests: [&str; 3]) -> [Work; 2] {
     let [mut opening, mut bundle] = [1, 2].map(committed);
     opening.entry.kind = EntryKind::SessionOpen;
     opening.entry.request.body_len = 0;
@@ -242,8 +282,8 @@ fn session_with_bundle() -> [Work; 2] {
     });
 
     let mut writer = BundleWriter::default();
-    for seq in 1..=3 {
-        assert!(writer.push((1, seq), None, b"slow", usize::MAX));
+    for (seq, request) in (1..).zip(requests) {
+        assert!(writer.push((1, seq), None, request.as_bytes(), usize::MAX));
     }
     bundle.body = Bytes::copy_from_slice(writer.as_bytes());
     bundle.entry.request = RequestHead {
@@ -341,6 +381,8 @@ struct Gated {
 }
 
 impl StateMachine for Gated {
+    const OPERATIONS: &'static [(u8, &'static str)] = &[(b's', "slow"), (b'f', "fast")];
+
     fn classify(_: &[u8]) -> Class {
         Class::Write
     }
