@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod methods;
 mod model;
 mod view;
 

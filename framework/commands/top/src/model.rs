@@ -7,6 +7,8 @@ use hovercraft_commands::reports::REPLIES_SENT;
 use hovercraft_core::node::CounterValue;
 use ratatui::termion::event::Key;
 
+use crate::methods::{MethodCost, rank};
+
 /// How many throughput samples and events to keep; more than any terminal can show.
 const HISTORY_MAX: usize = 512;
 
@@ -20,6 +22,10 @@ pub(crate) enum Action {
 pub(crate) struct Model {
     pub(crate) interval: Interval,
     pub(crate) findings: Vec<Finding>,
+    /// The most expensive first.
+    pub(crate) methods: Vec<(String, MethodCost)>,
+    /// Whether the methods replace the overview's charts, to make space for all of them.
+    pub(crate) lists_methods: bool,
     /// Sorted node ids. Empty until the first reports arrive.
     pub(crate) node_ids: Vec<u32>,
     /// Replies per second, newest first.
@@ -55,6 +61,7 @@ impl Model {
         }
 
         self.findings = diagnose(&new);
+        self.methods = rank(&new);
         self.interval = new;
     }
 
@@ -101,6 +108,9 @@ impl Model {
             (_, Some(_)) => {}
             (Key::Char('t'), _) if !self.node_ids.is_empty() => {
                 self.pending_transfer = Some(self.selected)
+            }
+            (Key::Char('m'), _) if self.node_view_scroll.is_none() => {
+                self.lists_methods = !self.lists_methods
             }
             (Key::Char('\n') | Key::Right, _) => self.node_view_scroll = Some(0),
             (Key::Esc | Key::Left, _) => self.node_view_scroll = None,

@@ -18,6 +18,9 @@ const FINDINGS_MAX: usize = 3;
 const TABLE_FRAME_HEIGHT: u16 = 3;
 const LATENCY_PANEL_HEIGHT: u16 = 9;
 const LATENCY_PANEL_WIDTH: u16 = 38;
+/// The overview shows up to this many methods, as long as the drops and events keep their height.
+const OVERVIEW_METHODS_MAX: u16 = 8;
+const DROPS_HEIGHT_MIN: u16 = TABLE_FRAME_HEIGHT + 2;
 
 pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
     if model.node_ids.is_empty() {
@@ -44,13 +47,29 @@ pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
 }
 
 fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
-    let [upper, middle, lower] = Layout::vertical([
-        Length(model.node_ids.len() as u16 + TABLE_FRAME_HEIGHT),
+    let nodes_height = model.node_ids.len() as u16 + TABLE_FRAME_HEIGHT;
+    let [upper, rest] = Layout::vertical([Length(nodes_height), Fill(1)]).areas(area);
+    frame.render_widget(node_table(model, &model.node_ids), upper);
+    if model.lists_methods {
+        frame.render_widget(method_table(model), rest);
+        return;
+    }
+
+    let spare_rows = rest
+        .height
+        .saturating_sub(LATENCY_PANEL_HEIGHT + DROPS_HEIGHT_MIN + TABLE_FRAME_HEIGHT);
+    // The height doesn't follow the number of methods, or the panels would jump every second.
+    let methods_height = match spare_rows.min(OVERVIEW_METHODS_MAX) {
+        0 => 0,
+        rows => rows + TABLE_FRAME_HEIGHT,
+    };
+    let [middle, methods, lower] = Layout::vertical([
         Length(LATENCY_PANEL_HEIGHT),
+        Length(methods_height),
         Fill(1),
     ])
-    .areas(area);
-    frame.render_widget(node_table(model, &model.node_ids), upper);
+    .areas(rest);
+    frame.render_widget(method_table(model), methods);
 
     let columns = Layout::horizontal([Fill(1), Length(LATENCY_PANEL_WIDTH)]);
     let [left, right] = columns.areas(middle);
@@ -288,6 +307,29 @@ fn latency_table(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
     )
 }
 
+fn method_table(model: &Model) -> Table<'static> {
+    let costs = model.methods.iter();
+    let total_us: u64 = costs.map(|(_, cost)| cost.execution_us()).sum();
+    let rows = model.methods.iter().map(|(name, cost)| {
+        let share = cost.execution_us() as f64 * 100.0 / total_us.max(1) as f64;
+        row([
+            name.clone(),
+            format!("{share:.0}%"),
+            group_digits(cost.call_rate().round() as u64),
+            group_digits(cost.error_rate().round() as u64),
+            cost.mean().map_or_else(|| "-".to_owned(), format_duration),
+        ])
+    });
+    let columns = [
+        ("", 0),
+        ("time", 6),
+        ("calls/s", 11),
+        ("errors/s", 11),
+        ("mean", 9),
+    ];
+    table("most expensive methods", &columns, rows)
+}
+
 /// Lists the drop counters, fastest-growing first.
 fn drop_table(model: &Model) -> Table<'static> {
     let counters = model
@@ -349,7 +391,7 @@ fn footer_line(model: &Model) -> Line<'static> {
     let navigation = if model.node_view_scroll.is_some() {
         "↑↓ scroll   Esc back"
     } else {
-        "↑↓ select   Enter open"
+        "↑↓ select   Enter open   m methods"
     };
     let notice = model
         .notice
@@ -417,14 +459,21 @@ mod tests {
     use hovercraft_core::node::{CounterValue, StatusReport};
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
+    use ratatui::termion::event::Key;
 
     use super::*;
 
     fn screen(open: Option<usize>, width: u16, height: u16) -> String {
+        screen_with(|model| model.node_view_scroll = open, width, height)
+    }
+
+    fn screen_with(adjust: impl FnOnce(&mut Model), width: u16, height: u16) -> String {
         let counters = [
             ("process.uptime_us", 2_000_000),
             (REPLIES_SENT, 5000),
             ("server.packets_refused_bad_magic", 8),
+            ("method.calls.place_order", 5000),
+            ("method.answered_calls.place_order", 2468),
         ];
         let counters = counters
             .map(|(name, value)| CounterValue {
@@ -456,7 +505,7 @@ mod tests {
                 ..Interval::default()
             },
         );
-        model.node_view_scroll = open;
+        adjust(&mut model);
 
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(frame, &model, true)).unwrap();
@@ -488,6 +537,17 @@ mod tests {
             node.contains(REPLIES_SENT) && !node.contains("uptime"),
             "{node}"
         );
+    }
+
+    #[test]
+    fn methods_are_shown_on_a_tall_terminal_or_on_request() {
+        let press_m = |model: &mut Model| assert_eq!(model.handle_key(Key::Char('m')), None);
+        for screen in [screen(None, 80, 40), screen_with(press_m, 80, 24)] {
+            assert!(
+                screen.contains("place_order") && screen.contains("1,234"),
+                "{screen}"
+            );
+        }
     }
 
     #[test]
