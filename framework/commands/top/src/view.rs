@@ -317,7 +317,11 @@ fn method_table(model: &Model) -> Table<'static> {
             format!("{share:.0}%"),
             group_digits(cost.call_rate().round() as u64),
             group_digits(cost.error_rate().round() as u64),
-            cost.mean().map_or_else(|| "-".to_owned(), format_duration),
+            match cost.mean() {
+                None => "-".to_owned(),
+                Some(mean) if mean.as_micros() == 0 => format!("{} ns", mean.as_nanos()),
+                Some(mean) => format_duration(mean),
+            },
         ])
     });
     let columns = [
