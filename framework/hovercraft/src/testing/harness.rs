@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::CallError;
-use hovercraft_core::service::{Bytewise, Interface, IntoStateMachine, Typed, Valuewise};
+use hovercraft_core::service::{
+    Bytewise, Interface, IntoStateMachine, MethodTable, Typed, Valuewise,
+};
 use hovercraft_core::{Instant, Service, SessionEnd, StateMachine, UnixTime};
 use hovercraft_runtime::client::{decode_reply, encode_idempotent};
 
@@ -20,6 +22,9 @@ pub trait Testable<Kind>: IntoStateMachine<Kind> + 'static {
 
     #[doc(hidden)]
     fn state_of(machine: &Self::Machine) -> &Self;
+
+    #[doc(hidden)]
+    fn describe_methods() -> MethodTable;
 }
 
 impl<S: Service> Testable<Valuewise> for S {
@@ -28,6 +33,10 @@ impl<S: Service> Testable<Valuewise> for S {
     fn state_of(machine: &Typed<Self>) -> &Self {
         &machine.service
     }
+
+    fn describe_methods() -> MethodTable {
+        MethodTable::of::<Self>()
+    }
 }
 
 impl<M: StateMachine> Testable<Bytewise> for M {
@@ -35,6 +44,10 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 
     fn state_of(machine: &Self) -> &Self {
         machine
+    }
+
+    fn describe_methods() -> MethodTable {
+        MethodTable::default()
     }
 }
 
@@ -58,9 +71,9 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 /// Panics in the service propagate, so the test fails with the original message and location. This
 /// includes panics in `query`, which a node would turn into an error.
 ///
-/// Like the simulator, the harness also panics if a failed
-/// [transaction](crate::Context::transaction) changed a field that isn't rolled back, or if a table
-/// key sorts differently from its `Ord`.
+/// Like the simulator, the harness also panics if a method or a
+/// [transaction](crate::Context::transaction) returns `Err` after changing a field that isn't
+/// rolled back, or if a table key sorts differently from its `Ord`.
 pub struct Harness<S, Kind = Valuewise> {
     replica: LateTimers,
     /// The default session, opened on first use.
@@ -75,7 +88,10 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Panics if a node would refuse to run the service, for example because a type can't be
     /// encoded.
     pub fn new(new: impl Fn() -> S + 'static) -> Self {
-        let replica = Replica::new(Box::new(move || new().into_state_machine().into()));
+        let replica = Replica::new(
+            Box::new(move || new().into_state_machine().into()),
+            S::describe_methods(),
+        );
         Self {
             replica: LateTimers::new(replica),
             session: None,

@@ -15,8 +15,8 @@ use hovercraft_core::client::{CallError, CallErrorKind, Executed, SubmitError};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::log::settings::MESSAGE_LEN_MAX;
 use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
-use hovercraft_core::service::Machine;
 use hovercraft_core::service::audit::{self, Mistake};
+use hovercraft_core::service::{Machine, MethodTable};
 use hovercraft_core::{
     Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime,
 };
@@ -75,6 +75,7 @@ struct Received {
 
 pub(super) struct Replica {
     new_service: Box<dyn Fn() -> Box<dyn Machine>>,
+    methods: MethodTable,
     applier: Applier,
     timelines_started: u32,
     /// The wall clock at log time 0.
@@ -86,7 +87,10 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn new(new_service: Box<dyn Fn() -> Box<dyn Machine>>) -> Self {
+    pub(super) fn new(
+        new_service: Box<dyn Fn() -> Box<dyn Machine>>,
+        methods: MethodTable,
+    ) -> Self {
         let service = new_service();
         let versions = service
             .versions("test")
@@ -101,6 +105,7 @@ impl Replica {
 
         let mut replica = Self {
             new_service,
+            methods,
             applier: new_applier(service),
             timelines_started: 0,
             clock_zero: WALL_CLOCK_START,
@@ -417,6 +422,10 @@ impl Replica {
     /// or if it breaks a rule that the audit checks.
     fn execute(&mut self, entry: Entry, body: Bytes) -> Vec<Received> {
         let index = self.next_index();
+        let method = match entry.kind {
+            EntryKind::Request => self.methods.method_of(&body),
+            _ => None,
+        };
         let committed = Committed {
             index,
             entry,
@@ -439,10 +448,11 @@ impl Replica {
         match mistake {
             None => packets,
             Some(Mistake::KeyOrder(reason)) => panic!("{reason}"),
-            Some(Mistake::NotUndone) => panic!(
-                "a failed transaction changed a field that is not rolled back; change it \
-                 after the last step that can fail, or keep it in a table"
-            ),
+            Some(Mistake::NotUndone) => {
+                let name = method.map(|method| self.methods.names()[method].as_str());
+                let what = audit::describe_not_undone(name);
+                panic!("{what}. {}", audit::NOT_UNDONE_ADVICE)
+            }
         }
     }
 

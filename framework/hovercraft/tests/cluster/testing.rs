@@ -465,7 +465,7 @@ fn a_failed_transaction_leaves_no_row_timer_or_event() {
 }
 
 #[test]
-#[should_panic(expected = "a field that is not rolled back")]
+#[should_panic(expected = "`AbortTooLate` returned `Err` after changing a field")]
 fn a_failed_transaction_that_changed_a_field_fails_the_test() {
     _ = Harness::new(Probe::default).call(&Request::AbortTooLate);
 }

@@ -1,5 +1,5 @@
-//! Service checks that are too slow for production. The simulator enables them when it re-executes
-//! a call.
+//! Service checks that are too slow for production. The harness enables them for every call, and
+//! the simulator when it re-executes one.
 
 use std::cell::{Cell, RefCell};
 
@@ -18,6 +18,23 @@ pub enum Mistake {
     /// rows, which can't be rolled back.
     NotUndone,
 }
+
+/// Reports [`Mistake::NotUndone`] in `method`, or in a timer or session callback if that is `None`.
+///
+/// A method that returns a `Result` runs in a transaction without its author asking for one, so
+/// the message doesn't use that word for it.
+pub fn describe_not_undone(method: Option<&str>) -> String {
+    let culprit = match method {
+        Some(name) => format!("`{name}`"),
+        None => "a transaction in a callback".to_owned(),
+    };
+    format!("{culprit} returned `Err` after changing a field that is not rolled back")
+}
+
+/// How to fix [`Mistake::NotUndone`].
+pub const NOT_UNDONE_ADVICE: &str = "Only table rows, timers and events are rolled back, but not \
+    other fields or a table that was replaced. Change those after the last step that can fail, or \
+    keep the data in a table.";
 
 /// Runs `call` with the checks enabled, and returns its result and the first bug found.
 pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
