@@ -1,7 +1,7 @@
 //! Tests your own service in simulated clusters.
 //!
-//! [`check`] runs the service on whole clusters in virtual time, with all of this crate's faults
-//! and checkers:
+//! [`check`] first takes random [walks](Check::walks) on one replica of the service. Then it runs
+//! whole clusters in virtual time, with all of this crate's faults and checkers:
 //!
 //! ```
 //! # use hovercraft_core::{Class, Context, QueryContext, Service};
@@ -44,8 +44,8 @@
 //!   scratch or from a snapshot;
 //! - a client receives a stale reply, or one that doesn't match the log;
 //! - the service panics, or an [invariant](Check::invariant) is violated;
-//! - a table key's encoding sorts differently from its `Ord`, or a failed transaction changed a
-//!   field that isn't rolled back;
+//! - a table key's encoding sorts differently from its `Ord`, or a method or transaction returns
+//!   `Err` after changing a field that isn't rolled back;
 //! - the clients' history isn't consistent with the [model](Check::model), if you supply one;
 //! - the cluster itself breaks one of its [rules](crate::checkers), or doesn't recover once the
 //!   faults stop.
@@ -87,11 +87,12 @@ pub use crate::swarm::service::plan::SimulatedClient;
 pub use crate::swarm::simulation::Simulation;
 
 use crate::checkers::Violation;
+use crate::swarm::service::keys::Keys;
 use crate::swarm::service::operation::Operation;
 use crate::swarm::service::plan::{Generator, Invariant, Plan};
 use crate::swarm::{Options, Schemas, Verdict};
 
-/// Tests a service in simulated clusters.
+/// Tests a service with random calls, first on one replica and then in simulated clusters.
 ///
 /// `new` creates the initial state, which must be the same on every node. See the [module
 /// documentation](self) for an example.
@@ -102,6 +103,7 @@ where
     Check {
         plan: Plan::of::<S, Kind>(new),
         seed: 1,
+        walks: None,
         kind: PhantomData,
     }
 }
@@ -111,6 +113,7 @@ where
 pub struct Check<S: Subject<Kind>, Kind> {
     plan: Plan,
     seed: u64,
+    walks: Option<u64>,
     kind: PhantomData<fn() -> (S, Kind)>,
 }
 
@@ -119,7 +122,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     ///
     /// `generate` receives a random number generator and the client that will send the request. To
     /// keep runs reproducible, it must not use any other source of randomness. By default, clients
-    /// send random values of the request type, built from small numbers and short strings.
+    /// send random values of the request type, built from small numbers, short strings and the
+    /// names of the clients' [keys](SimulatedClient). A `u64` is usually a key's number if its name
+    /// suggests that, as `key`, `tenant` and `user_id` do.
     pub fn requests(
         self,
         generate: impl Fn(&mut SmallRng, &SimulatedClient) -> S::Request + Send + Sync + 'static,
@@ -157,6 +162,21 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         });
         check.plan.has_oversized = true;
         check
+    }
+
+    /// Names the keys of the clients that aren't operators, for a service that expects certain
+    /// names. The default is `alice`, `bob` and `carol`. The operator's key is always `admin`.
+    pub fn key_names(mut self, names: &[&str]) -> Self {
+        self.plan.keys = Keys::new(names);
+        self
+    }
+
+    /// Lets the seed decide whether a cluster has keys, so that most runs test the protocol without
+    /// them. Generators must then ignore what a [`SimulatedClient`] says about keys.
+    #[doc(hidden)]
+    pub fn optional_keys(mut self) -> Self {
+        self.plan.has_named_keys = false;
+        self
     }
 
     /// Sets a factory for each client's generator of encoded requests, given the run's options and
@@ -220,7 +240,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     }
 
     /// Like [`upgrade_from`](Self::upgrade_from), but uses the requests and invariants of `old` for
-    /// the old build. Its models and seed are ignored.
+    /// the old build. Its other settings are ignored.
     ///
     /// # Panics
     /// In the same cases as `upgrade_from`.
@@ -311,6 +331,18 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
+    /// Sets how many random walks precede the runs. The default is 20 for each run.
+    ///
+    /// A walk is a sequence of up to 100 steps on one replica: requests from several clients,
+    /// pauses, timers that may be late, session ends, and restarts from a snapshot. It checks the
+    /// service as a run does, but costs far less, so it finds most bugs in the service's logic
+    /// first. With [`upgrade_from`](Self::upgrade_from), walks use only the new build, and start
+    /// from its initial state.
+    pub fn walks(mut self, count: u64) -> Self {
+        self.walks = Some(count);
+        self
+    }
+
     /// Sets the seed from which each run's seed is derived. Defaults to 1.
     ///
     /// The same seed always produces the same clusters, faults and requests.
@@ -322,24 +354,34 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
 #[cfg(feature = "shell")]
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Executes `count` simulated runs on all CPUs.
+    /// Takes the [walks](Self::walks), and then executes `count` simulated runs, on all CPUs.
     ///
-    /// Afterwards, prints any request variants and callbacks that never ran. Unused variants, and
-    /// timers that were set but never fired, are reported even if the test harness captures output.
+    /// Afterwards, prints a summary. If a method never succeeded, or timers were set but never
+    /// fired, that is a warning, which appears even if the test harness captures output.
     ///
     /// # Panics
-    /// If a run fails. The failure is shrunk for up to a minute, and the message gives the reason,
-    /// the executed log, a command to replay the run, and the path of an HTML diagram.
+    /// If a walk or run fails. The failure is shrunk, which takes up to a minute for a run. The
+    /// message gives the reason, the calls that led to it, and a command to repeat them. For a run,
+    /// it also has the path of an HTML diagram.
     #[track_caller]
     pub fn runs(self, count: u64) {
-        crate::shell::assert_clean(&Simulation::from(&self), self.seed, count);
+        crate::shell::assert_clean(&Simulation::from(&self), self.search(count));
     }
 
-    /// Executes `count` simulated runs on all CPUs and returns the first failure, after shrinking
-    /// it. Shrinking tries up to 2,000 smaller runs, however long they take.
+    /// Like [`runs`](Self::runs), but returns the first failure. Shrinking tries up to 2,000
+    /// smaller walks or runs, however long they take.
     #[must_use = "use `runs` to panic if a run fails"]
     pub fn find(&self, count: u64) -> Option<crate::shell::Failure> {
-        crate::shell::find(&Simulation::from(self), self.seed, count)
+        crate::shell::find(&Simulation::from(self), self.search(count))
+    }
+
+    fn search(&self, runs: u64) -> crate::shell::Search {
+        const WALKS_PER_RUN: u64 = 20;
+        crate::shell::Search {
+            seed: self.seed,
+            walks: self.walks.unwrap_or(runs.saturating_mul(WALKS_PER_RUN)),
+            runs,
+        }
     }
 }
 
@@ -347,6 +389,7 @@ impl<S: Subject<Kind>, Kind> fmt::Debug for Check<S, Kind> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Check")
             .field("seed", &self.seed)
+            .field("walks", &self.walks)
             .finish_non_exhaustive()
     }
 }

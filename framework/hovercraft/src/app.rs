@@ -180,15 +180,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Wraps this app as the only service, filling in the default requests and simulation.
     fn into_contents(mut self) -> Contents {
-        // Not every request type can be generated. In that case, the commands that need requests
-        // report an error.
-        if self.app.requests.is_none() && S::random_request(&mut SmallRng::seed_from_u64(0)).is_ok()
-        {
-            self = self.requests(|rng, _| {
-                S::random_request(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
-            });
-        }
-
+        // This comes first, because only the simulator's own default knows the clients' keys.
         #[cfg(feature = "sim")]
         if self.simulation.is_none() {
             let new = Arc::clone(&self.new);
@@ -201,6 +193,15 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
                 None => check,
             };
             self.simulation = Some(check.into());
+        }
+
+        // Not every request type can be generated. In that case, the commands that need requests
+        // report an error.
+        if self.app.requests.is_none() && S::random_request(&mut SmallRng::seed_from_u64(0)).is_ok()
+        {
+            self = self.requests(|rng, _| {
+                S::random_request(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
+            });
         }
 
         let mut contents = Contents::default();

@@ -1,39 +1,44 @@
-//! Testing a service in simulated clusters, with injected faults.
+//! Testing a service with random calls, on one replica and in simulated clusters with faults.
 //!
-//! Pass your service to [`check`], and describe the requests to send and the invariants that must
+//! Pass your service to [`check`], and describe the calls to make and the invariants that must
 //! hold:
 //!
 //! ```
-//! # use hovercraft::{Class, Context, QueryContext, Service};
-//! # use serde::{Deserialize, Serialize};
-//! # #[derive(Default, Serialize, Deserialize)]
-//! # struct Counter(u64);
-//! # #[derive(Serialize, Deserialize)]
-//! # enum Request { Get, Add(u64) }
-//! # impl Service for Counter {
-//! #     type Request = Request;
-//! #     type Reply = u64;
-//! #     type Event = ();
-//! #     fn classify(request: &Request) -> Class {
-//! #         if matches!(request, Request::Get) { Class::Read } else { Class::Write }
-//! #     }
-//! #     fn apply(&mut self, request: Request, _: &mut Context) -> u64 {
-//! #         if let Request::Add(amount) = request { self.0 += amount; }
-//! #         self.0
-//! #     }
-//! #     fn query(&self, _: Request, _: &QueryContext) -> u64 { self.0 }
-//! # }
 //! use hovercraft::simulator;
 //! use hovercraft::simulator::rand::Rng;
 //!
-//! // Put this in a #[test]. More runs find more bugs; 200 take about a minute.
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter {
+//!     count: u64,
+//! }
+//!
+//! #[hovercraft::service]
+//! impl Counter {
+//!     pub fn get(&self) -> u64 {
+//!         self.count
+//!     }
+//!
+//!     pub fn add(&mut self, amount: u64) -> u64 {
+//!         self.count += amount;
+//!         self.count
+//!     }
+//! }
+//!
+//! // Put this in a #[test]. More runs find more bugs.
 //! simulator::check(Counter::default)
 //!     .requests(|rng, _client| {
-//!         if rng.random() { Request::Get } else { Request::Add(rng.random_range(1..9)) }
+//!         if rng.random() {
+//!             CounterRequest::get()
+//!         } else {
+//!             CounterRequest::add(rng.random_range(1..9))
+//!         }
 //!     })
-//!     .invariant(|counter| counter.0 < 1_000_000)
+//!     .invariant(|counter| counter.count < 1_000_000)
 //!     .runs(3);
 //! ```
+//!
+//! Without [`requests`](Check::requests), clients call all methods with random arguments. Every
+//! client has a [named key](SimulatedClient), so the calls can get past your access checks.
 //!
 //! A [`Model`] is an independent, simpler specification of the service. With [`Check::model`],
 //! every reply must be consistent with it:

@@ -1,4 +1,4 @@
-//! Runs a swarm inside a test, shrinks the first failure, and writes an HTML diagram of it.
+//! Runs walks and a swarm inside a test, shrinks the first failure, and writes an HTML diagram.
 //!
 //! This is the only module that does I/O. Requires the `shell` feature.
 
@@ -17,11 +17,13 @@ use std::time::{Duration, Instant};
 
 use crate::page::{About, page};
 use crate::swarm::search::shrink::{Shrunk, run_again, shrink_simulation};
+use crate::swarm::service::executed::lock;
 use crate::swarm::service::exercised::Exercised;
+use crate::swarm::service::walk::{Walk, Walker};
 use crate::swarm::simulation::Simulation;
-use crate::swarm::{Case, Report, Verdict};
+use crate::swarm::{Case, Report, Verdict, seed_of};
 
-/// Makes [`Check::runs`](crate::check::Check::runs) replay a single run.
+/// Makes [`Check::runs`](crate::check::Check::runs) replay a single run or walk.
 const REPLAY_VAR: &str = "HOVERCRAFT_REPLAY";
 
 /// How long a test that has already failed may spend on a better message.
@@ -34,38 +36,70 @@ const DATAGRAMS_MAX: usize = 50_000;
 
 const EVENTS_SHOWN: usize = 30;
 
+const LAST_CALLS: &str = "The last calls of the service:";
+
+/// Precedes the seed of a walk in [`REPLAY_VAR`].
+const WALK_OPTION: &str = "--walk ";
+
+/// The walks and runs of one test.
+#[derive(Clone, Copy)]
+pub(crate) struct Search {
+    /// The seed from which theirs are derived.
+    pub(crate) seed: u64,
+    pub(crate) walks: u64,
+    pub(crate) runs: u64,
+}
+
 #[track_caller]
-pub(crate) fn assert_clean(simulation: &Simulation, swarm_seed: u64, count: u64) {
-    if let Ok(text) = std::env::var(REPLAY_VAR) {
-        let case = simulation
-            .parse(&text)
-            .unwrap_or_else(|error| panic!("{REPLAY_VAR}: {error}"));
-        if let Some(failure) = replay(simulation, case) {
-            panic!("{failure}");
-        }
-    } else if let Some(failure) = find_and_shrink(simulation, swarm_seed, count, SHRINK_TIME_MAX) {
+pub(crate) fn assert_clean(simulation: &Simulation, search: Search) {
+    let failure = match std::env::var(REPLAY_VAR) {
+        Ok(text) => match text.strip_prefix(WALK_OPTION) {
+            Some(seed) => replay_walk(simulation, seed),
+            None => {
+                let case = simulation
+                    .parse(&text)
+                    .unwrap_or_else(|error| panic!("{REPLAY_VAR}: {error}"));
+                replay(simulation, case)
+            }
+        },
+        Err(_) => find_and_shrink(simulation, search, SHRINK_TIME_MAX).map(|it| it.to_string()),
+    };
+    if let Some(failure) = failure {
         panic!("{failure}");
     }
 }
 
-/// Executes `count` runs derived from the seed `swarm_seed`, and shrinks the first failure.
-pub(crate) fn find(simulation: &Simulation, swarm_seed: u64, count: u64) -> Option<Failure> {
+/// Executes the walks and then the runs, and shrinks the first failure.
+pub(crate) fn find(simulation: &Simulation, search: Search) -> Option<Failure> {
     // The caller inspects the result, so it must not depend on the machine's speed.
-    find_and_shrink(simulation, swarm_seed, count, Duration::MAX)
+    find_and_shrink(simulation, search, Duration::MAX)
 }
 
 fn find_and_shrink(
     simulation: &Simulation,
-    swarm_seed: u64,
-    count: u64,
+    search: Search,
     shrink_time_max: Duration,
 ) -> Option<Failure> {
-    let exercised = Mutex::default();
-    let Some((number, report)) = first_failure(simulation, swarm_seed, count, &exercised) else {
-        let exercised = exercised
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner);
-        print_coverage(count, &exercised);
+    let exercised = Mutex::new(Exercised::default());
+
+    let walker = Walker::new(&simulation.clone().plan());
+    let failed_walk = first_failure(search.walks, |number| {
+        let walk = walker.walk(seed_of(search.seed, number));
+        let reached = walk.exercised();
+        lock(&exercised).merge(&reached);
+        walk.has_failed().then_some(walk)
+    });
+    if let Some((_, walk)) = failed_walk {
+        return Some(Failure::of_walk(walk));
+    }
+
+    let failed_run = first_failure(search.runs, |number| {
+        let report = simulation.run(&Case::of(simulation.seed_of(search.seed, number)));
+        lock(&exercised).merge(&report.exercised);
+        report.has_failed().then_some(report)
+    });
+    let Some((number, report)) = failed_run else {
+        print_coverage(search, &lock(&exercised));
         return None;
     };
 
@@ -74,21 +108,21 @@ fn find_and_shrink(
     let shrunk = shrink_simulation(simulation, &case, &report, |progress| {
         progress.tried < SHRINK_RUNS_MAX && start.elapsed() < shrink_time_max
     });
-    let page = write_page(simulation, &shrunk.case, &shrunk.report);
     Some(Failure {
         runs: number + 1,
-        first: report,
+        page: write_page(simulation, &shrunk.case, &shrunk.report),
         replay_command: replay_command(simulation, &shrunk.case),
-        shrunk,
-        page,
+        verdict: shrunk.report.verdict.clone(),
+        calls: shrunk.report.log.clone(),
+        shrunk: Some(shrunk),
     })
 }
 
-fn print_coverage(count: u64, exercised: &Exercised) {
+fn print_coverage(Search { walks, runs, .. }: Search, exercised: &Exercised) {
     let test = test_name()
         .map(|name| format!(" of {name}"))
         .unwrap_or_default();
-    let summary = format!("{count} simulated runs{test} passed; {exercised}");
+    let summary = format!("{walks} walks and {runs} simulated runs{test} passed; {exercised}");
 
     if exercised.has_gaps() {
         // The test harness swallows `eprintln!` output from passing tests.
@@ -98,41 +132,63 @@ fn print_coverage(count: u64, exercised: &Exercised) {
     }
 }
 
-/// A failed run.
+/// A failed walk or run.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// How many runs it took, including the failed one.
+    /// How many runs it took, including the failed one. It's 0 if a walk failed.
     pub runs: u64,
-    /// The original failure.
+    /// What went wrong in the shrunk walk or run.
     #[doc(hidden)]
-    pub first: Report,
-    /// The smallest run with the same failure.
+    pub verdict: Verdict,
+    /// All calls of the shrunk walk, or the last ones of the shrunk run.
     #[doc(hidden)]
-    pub shrunk: Shrunk,
-    /// The HTML diagram of the shrunk run, if it could be written.
+    pub calls: Vec<String>,
+    /// The smallest run with the same failure, or `None` for a walk.
+    #[doc(hidden)]
+    pub shrunk: Option<Shrunk>,
+    /// The HTML diagram of the shrunk run, if it could be written. A walk has none.
     pub page: Option<PathBuf>,
     replay_command: String,
+}
+
+impl Failure {
+    fn of_walk(walk: Walk) -> Self {
+        let walk = walk.shrink();
+        Self {
+            runs: 0,
+            verdict: walk.verdict(),
+            calls: walk.transcript(),
+            shrunk: None,
+            page: None,
+            replay_command: test_command(&format!("{WALK_OPTION}{}", walk.seed())),
+        }
+    }
 }
 
 impl std::error::Error for Failure {}
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Shrunk {
+        let reason = failure_reason(&self.verdict);
+        let Some(Shrunk {
             case,
             report,
             tried,
             ..
-        } = &self.shrunk;
-        let options = case.options();
-        writeln!(
-            f,
-            "run {} fails: {}",
-            self.runs,
-            failure_reason(&report.verdict)
-        )?;
+        }) = &self.shrunk
+        else {
+            writeln!(f, "a walk on one replica fails: {reason}")?;
+            write_calls(
+                f,
+                "From the initial state, these calls suffice:",
+                &self.calls,
+            )?;
+            return write!(f, "\nrepeat it: {}", self.replay_command);
+        };
+        writeln!(f, "run {} fails: {reason}", self.runs)?;
 
+        let options = case.options();
         let counted =
             |count: usize, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         writeln!(
@@ -144,7 +200,7 @@ impl fmt::Display for Failure {
             counted(report.operations as usize, "operation"),
             counted(options.faults().len(), "fault"),
         )?;
-        write_log(f, report)?;
+        write_calls(f, LAST_CALLS, &self.calls)?;
 
         writeln!(f, "\nrepeat it: {}", self.replay_command)?;
         match &self.page {
@@ -162,47 +218,40 @@ fn failure_reason(verdict: &Verdict) -> String {
     }
 }
 
-fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
-    if !report.log.is_empty() {
-        writeln!(f, "\nThe last calls of the service:")?;
+fn write_calls(f: &mut impl fmt::Write, heading: &str, calls: &[String]) -> fmt::Result {
+    if !calls.is_empty() {
+        writeln!(f, "\n{heading}")?;
     }
-    for line in &report.log {
+    for line in calls {
         writeln!(f, "  {line}")?;
     }
     Ok(())
 }
 
-/// Returns the lowest-numbered failure of `count` parallel runs.
-fn first_failure(
-    simulation: &Simulation,
-    swarm_seed: u64,
+/// Calls `attempt` with the numbers below `count` on all CPUs, and returns the lowest-numbered
+/// failure.
+fn first_failure<T: Send>(
     count: u64,
-    exercised: &Mutex<Exercised>,
-) -> Option<(u64, Report)> {
-    let next_run = AtomicU64::new(0);
-    // Lowered on failure, so that later runs are skipped.
-    let run_limit = AtomicU64::new(count);
-    let failure = Mutex::new(None::<(u64, Report)>);
+    attempt: impl Fn(u64) -> Option<T> + Sync,
+) -> Option<(u64, T)> {
+    let next = AtomicU64::new(0);
+    // Lowered on failure, so that later attempts are skipped.
+    let limit = AtomicU64::new(count);
+    let failure = Mutex::new(None::<(u64, T)>);
 
     let worker = || loop {
-        let number = next_run.fetch_add(1, Ordering::Relaxed);
-        if number >= run_limit.load(Ordering::Relaxed) {
+        let number = next.fetch_add(1, Ordering::Relaxed);
+        if number >= limit.load(Ordering::Relaxed) {
             return;
         }
-
-        let report = simulation.run(&Case::of(simulation.seed_of(swarm_seed, number)));
-        exercised
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .merge(&report.exercised);
-        if !report.has_failed() {
+        let Some(failed) = attempt(number) else {
             continue;
-        }
+        };
 
-        run_limit.fetch_min(number, Ordering::Relaxed);
-        let mut failure = failure.lock().unwrap_or_else(PoisonError::into_inner);
+        limit.fetch_min(number, Ordering::Relaxed);
+        let mut failure = lock(&failure);
         if failure.as_ref().is_none_or(|(first, _)| number < *first) {
-            *failure = Some((number, report));
+            *failure = Some((number, failed));
         }
     };
 
@@ -213,6 +262,21 @@ fn first_failure(
         }
     });
     failure.into_inner().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the walk's failure message, if any.
+fn replay_walk(simulation: &Simulation, seed: &str) -> Option<String> {
+    let Ok(seed) = seed.trim().parse::<u64>() else {
+        panic!("{REPLAY_VAR}: {seed} is not a seed");
+    };
+    let walker = Walker::new(&simulation.clone().plan());
+    let walk = run_again(simulation, || walker.walk(seed), Walk::has_failed);
+    if walk.has_failed() {
+        return Some(Failure::of_walk(walk).to_string());
+    }
+
+    println!("{}\nclean", walk.transcript().join("\n"));
+    None
 }
 
 /// Returns the run's failure message, if any.
@@ -241,7 +305,7 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
         return None;
     }
     let mut text = format!("{}\n", report.verdict);
-    _ = write_log(&mut text, &report);
+    _ = write_calls(&mut text, LAST_CALLS, &report.log);
     Some(text)
 }
 
@@ -291,14 +355,18 @@ fn test_name() -> Option<String> {
 }
 
 fn replay_command(simulation: &Simulation, case: &Case) -> String {
+    test_command(&simulation.arguments(case))
+}
+
+fn test_command(arguments: &str) -> String {
     let package = std::env::var("CARGO_PKG_NAME")
         .map(|name| format!(" -p {name}"))
         .unwrap_or_default();
     let test = test_name()
         .map(|name| format!(" {name}"))
         .unwrap_or_default();
-    let case = simulation.arguments(case);
     format!(
-        "{REPLAY_VAR}='{case}' cargo test{package}{test} -- --exact --include-ignored --nocapture"
+        "{REPLAY_VAR}='{arguments}' cargo test{package}{test} -- --exact --include-ignored \
+         --nocapture"
     )
 }

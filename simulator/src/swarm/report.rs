@@ -33,7 +33,7 @@ pub struct Report {
     pub operations: u64,
     /// Number of operations that got a successful reply.
     pub answered: u64,
-    /// The request variants and callbacks that were executed.
+    /// The methods and callbacks that were executed.
     pub exercised: Exercised,
     /// Most recent events, oldest first.
     pub recent: Vec<String>,

@@ -82,6 +82,9 @@ pub struct WorldConfig {
     pub unicast: bool,
     /// Whether datagrams are encrypted and authenticated; see [`Seals`](super::Seals).
     pub seals: bool,
+    /// The key numbers and permissions of the first clients, if there are seals. For the others,
+    /// see [`Seals`](super::Seals).
+    pub client_keys: Vec<(u64, u8)>,
     /// Lowers the limit on replay windows, in packets.
     pub seal_window_max: Option<u64>,
     /// Lowers the limit on packets encrypted under one salt.
@@ -156,6 +159,7 @@ impl WorldConfig {
             client_hellos: Vec::new(),
             unicast: false,
             seals: false,
+            client_keys: Vec::new(),
             seal_window_max: None,
             salt_packets_max: None,
             rid_count: None,

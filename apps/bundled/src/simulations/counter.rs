@@ -10,6 +10,7 @@ pub(crate) fn simulation() -> Simulation {
     };
 
     check(Counter::default)
+        .optional_keys()
         // Random amounts make it possible to tell which additions a sum includes.
         .requests(|rng, _| {
             if rng.random() {

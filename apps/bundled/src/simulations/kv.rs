@@ -22,6 +22,7 @@ const TTL_MAX_MS: u64 = 200;
 
 pub(crate) fn simulation() -> Simulation {
     check(Kv::default)
+        .optional_keys()
         .requests(|rng, client| random_request(rng, client).encode())
         .describe(describe_request, describe_response)
         .model_by_part::<KeyModel, Bytes>(to_model_op, |response| {

@@ -12,6 +12,7 @@ const LOCK_COUNT: u32 = 2;
 
 pub(crate) fn simulation() -> Simulation {
     check(Locks::default)
+        .optional_keys()
         .requests(random_request)
         .invariant(Locks::is_consistent)
         .model_by_part::<Fencing, String>(

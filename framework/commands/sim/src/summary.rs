@@ -176,6 +176,7 @@ impl Summary {
             "messages": messages,
             "counters": self.tally,
             "never_ran": self.exercised.never_ran(),
+            "never_succeeded": self.exercised.never_succeeded(),
             "undecided": self.undecided,
         })
     }

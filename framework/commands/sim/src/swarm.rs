@@ -365,7 +365,11 @@ fn print_coverage(target: Target<'_>, summary: &Summary, overrides: &Overrides) 
             group_digits(failovers.count as u64)
         ));
     }
-    say(&summary.exercised);
+    if summary.exercised.has_gaps() {
+        say(format!("warning: {}", summary.exercised));
+    } else {
+        say(&summary.exercised);
+    }
 
     for &seed in &summary.undecided {
         let case = Case {

@@ -138,7 +138,10 @@ pub(crate) fn registers() -> Simulation {
     use simulator::{Registers, check};
 
     let draw = |rng: &mut SmallRng, _: &_| Request::Add(0, rng.random_range(1..1 << 40)).encode();
-    check(Registers::default).encoded_requests(draw).into()
+    check(Registers::default)
+        .optional_keys()
+        .encoded_requests(draw)
+        .into()
 }
 
 #[cfg(test)]

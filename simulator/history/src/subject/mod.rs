@@ -7,12 +7,14 @@ mod value;
 
 use bytes::Bytes;
 use hovercraft_core::service::{
-    Bytewise, IntoStateMachine, Message, Typed, Valuewise, decode, encode,
+    Bytewise, IntoStateMachine, Message, Method, MethodTable, Typed, Valuewise, decode_message,
+    encode,
 };
 use hovercraft_core::{Service, StateMachine};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+pub use self::random::NamedKey;
 pub use self::value::{Difference, Value, shorten};
 
 /// A [`Service`] or [`StateMachine`] that the simulator and `demo` can test.
@@ -44,7 +46,16 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
 
     /// Generates a random request, or explains why the type doesn't allow it.
     #[doc(hidden)]
-    fn random_request(rng: &mut SmallRng) -> Result<Self::Request, String>;
+    fn random_request(rng: &mut SmallRng) -> Result<Self::Request, String> {
+        Self::random_request_with(rng, &[])
+    }
+
+    /// Like `random_request`, but some arguments are the names or numbers of `keys`.
+    #[doc(hidden)]
+    fn random_request_with(rng: &mut SmallRng, keys: &[NamedKey]) -> Result<Self::Request, String>;
+
+    #[doc(hidden)]
+    fn trace_methods() -> MethodTable;
 
     /// Formats a message briefly, as do `reply_text` and `event_text`.
     #[doc(hidden)]
@@ -55,6 +66,18 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
 
     #[doc(hidden)]
     fn event_text(bytes: &[u8]) -> String;
+
+    /// Like `request_text`, but shows a method by its name in the source code.
+    #[doc(hidden)]
+    fn call_text(bytes: &[u8]) -> String {
+        Self::request_text(bytes)
+    }
+
+    /// Like `reply_text`, but shows only what a method returned.
+    #[doc(hidden)]
+    fn result_text(bytes: &[u8]) -> String {
+        Self::reply_text(bytes)
+    }
 
     /// Decodes a reply into a tree, or returns `None` if it's untyped or malformed. Likewise for
     /// events and snapshots below.
@@ -68,6 +91,8 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     fn state_value(bytes: &[u8]) -> Option<Value>;
 }
 
+// Messages are decoded as nodes and clients decode them. With `decode`, the user's crate would have
+// to compile a second deserializer for each type.
 impl<S: Service> Subject<Valuewise> for S {
     type Request = <S as Service>::Request;
     type Reply = <S as Service>::Reply;
@@ -83,37 +108,54 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn decode_request(bytes: &Bytes) -> Option<<S as Service>::Request> {
-        decode(bytes).ok()
+        decode_message(bytes).ok()
     }
 
     fn decode_reply(bytes: &Bytes) -> Option<<S as Service>::Reply> {
-        decode(bytes).ok()
+        decode_message(bytes).ok()
     }
 
-    fn random_request(rng: &mut SmallRng) -> Result<<S as Service>::Request, String> {
-        random::generate(rng)
+    fn random_request_with(
+        rng: &mut SmallRng,
+        keys: &[NamedKey],
+    ) -> Result<<S as Service>::Request, String> {
+        random::generate(rng, keys)
+    }
+
+    fn trace_methods() -> MethodTable {
+        MethodTable::of::<S>()
     }
 
     fn request_text(bytes: &[u8]) -> String {
-        format_message::<<S as Service>::Request>(bytes)
+        format_message(value_of::<<S as Service>::Request>(bytes), bytes)
+    }
+
+    fn call_text(bytes: &[u8]) -> String {
+        format_request(
+            value_of::<<S as Service>::Request>(bytes),
+            bytes,
+            S::METHODS,
+        )
     }
 
     fn reply_text(bytes: &[u8]) -> String {
-        format_message::<<S as Service>::Reply>(bytes)
+        format_message(value_of::<<S as Service>::Reply>(bytes), bytes)
+    }
+
+    fn result_text(bytes: &[u8]) -> String {
+        format_reply(value_of::<<S as Service>::Reply>(bytes), bytes, S::METHODS)
     }
 
     fn event_text(bytes: &[u8]) -> String {
-        format_message::<S::Event>(bytes)
+        format_message(value_of::<S::Event>(bytes), bytes)
     }
 
     fn reply_value(bytes: &[u8]) -> Option<Value> {
-        let reply = decode::<<S as Service>::Reply>(bytes).ok()?;
-        Some(Value::of(&reply))
+        value_of::<<S as Service>::Reply>(bytes)
     }
 
     fn event_value(bytes: &[u8]) -> Option<Value> {
-        let event = decode::<S::Event>(bytes).ok()?;
-        Some(Value::of(&event))
+        value_of::<S::Event>(bytes)
     }
 
     fn state_value(bytes: &[u8]) -> Option<Value> {
@@ -147,9 +189,13 @@ impl<M: StateMachine> Subject<Bytewise> for M {
         Some(bytes.clone())
     }
 
-    fn random_request(rng: &mut SmallRng) -> Result<Bytes, String> {
+    fn random_request_with(rng: &mut SmallRng, _: &[NamedKey]) -> Result<Bytes, String> {
         let len = rng.random_range(0..=RANDOM_REQUEST_LEN_MAX);
         Ok((0..len).map(|_| rng.random::<u8>()).collect())
+    }
+
+    fn trace_methods() -> MethodTable {
+        MethodTable::default()
     }
 
     fn request_text(bytes: &[u8]) -> String {
@@ -177,10 +223,45 @@ impl<M: StateMachine> Subject<Bytewise> for M {
     }
 }
 
-fn format_message<T: Message>(bytes: &[u8]) -> String {
-    match decode::<T>(bytes) {
-        Ok(value) => Value::of(&value).to_short_string(),
-        Err(_) => format_hex(bytes),
+fn value_of<T: Message>(bytes: &[u8]) -> Option<Value> {
+    let message = decode_message::<T>(bytes).ok()?;
+    Some(Value::of(&message))
+}
+
+/// Shows a generated request as the call that it stands for, such as `add(amount: 5)`.
+fn format_request(request: Option<Value>, bytes: &[u8], methods: &[Method]) -> String {
+    let (variant, arguments): (&str, Vec<String>) = match &request {
+        Some(Value::Leaf(variant)) => (variant.as_str(), Vec::new()),
+        Some(Value::Struct(variant, fields)) => {
+            let arguments = fields
+                .iter()
+                .map(|(name, value)| format!("{name}: {value}"));
+            (*variant, arguments.collect())
+        }
+        _ => return format_message(request, bytes),
+    };
+
+    let is_called = |method: &&Method| method.forms.iter().any(|form| form.variant == variant);
+    match methods.iter().find(is_called) {
+        Some(method) => shorten(&format!("{}({})", method.name, arguments.join(", "))),
+        None => format_message(request, bytes),
+    }
+}
+
+/// Shows a generated reply as what the method returned, without the variant around it.
+fn format_reply(reply: Option<Value>, bytes: &[u8], methods: &[Method]) -> String {
+    match reply {
+        Some(Value::Tuple(_, mut result)) if !methods.is_empty() => {
+            format_message(result.pop(), bytes)
+        }
+        other => format_message(other, bytes),
+    }
+}
+
+fn format_message(message: Option<Value>, bytes: &[u8]) -> String {
+    match message {
+        Some(value) => value.to_short_string(),
+        None => format_hex(bytes),
     }
 }
 

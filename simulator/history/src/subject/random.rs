@@ -1,5 +1,6 @@
 //! Generates random values of any deserializable type. Numbers and strings come from a small pool,
-//! so that requests often refer to the same things.
+//! so that requests often refer to the same things. If the clients have keys, the pool also has
+//! their names and numbers, so that an operator's request can grant access to one of them.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -18,11 +19,64 @@ const RECURSION_LIMIT: u32 = 40;
 
 const ATTEMPTS: u32 = 100;
 
+/// A field whose name ends with one of these probably refers to a client's key.
+const KEY_WORDS: [&str; 13] = [
+    "key",
+    "client",
+    "caller",
+    "tenant",
+    "user",
+    "owner",
+    "member",
+    "account",
+    "principal",
+    "worker",
+    "admin",
+    "grant",
+    "revoke",
+];
+
+/// A client's key, as `hovercraft key client NAME` creates it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NamedKey {
+    name: String,
+    number: u64,
+}
+
+impl NamedKey {
+    /// Describes the key `name`, which services see as `number`.
+    pub fn new(name: &str, number: u64) -> Self {
+        Self {
+            name: name.to_owned(),
+            number,
+        }
+    }
+
+    /// Returns the key's name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the number that services see.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+}
+
 /// Generates a value, retrying because a type may reject some values of its fields.
-pub(super) fn generate<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, String> {
+pub(super) fn generate<T: DeserializeOwned>(
+    rng: &mut SmallRng,
+    keys: &[NamedKey],
+) -> Result<T, String> {
     let mut last_error = String::new();
     for _ in 0..ATTEMPTS {
-        match T::deserialize(Random { rng, depth: 0 }) {
+        let random = Random {
+            rng,
+            keys,
+            name: "",
+            depth: 0,
+        };
+        match T::deserialize(random) {
             Ok(value) => return Ok(value),
             Err(error) => last_error = error.to_string(),
         }
@@ -30,22 +84,68 @@ pub(super) fn generate<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, Str
     Err(last_error)
 }
 
+/// Returns whether a field, variant or type with this name probably holds a client's key.
+fn suggests_key(name: &str) -> bool {
+    let mut snake_case = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() {
+            snake_case.push('_');
+        }
+        snake_case.push(letter.to_ascii_lowercase());
+    }
+
+    let mut words = snake_case.rsplit('_').filter(|word| *word != "id");
+    // `jobs_per_user` is a quantity.
+    words.next().is_some_and(|last| KEY_WORDS.contains(&last)) && words.next() != Some("per")
+}
+
 struct Random<'a> {
     rng: &'a mut SmallRng,
+    keys: &'a [NamedKey],
+    /// The name of the field, variant or type that says most about this value.
+    name: &'static str,
     depth: u32,
 }
 
 type Generated<T> = Result<T, Error>;
 
-impl Random<'_> {
+impl<'a> Random<'a> {
     fn nested(&mut self) -> Generated<Random<'_>> {
         if self.depth >= RECURSION_LIMIT {
             return Err(Error::custom("the type is infinitely recursive"));
         }
         Ok(Random {
             rng: self.rng,
+            keys: self.keys,
+            name: self.name,
             depth: self.depth + 1,
         })
+    }
+
+    fn key(&mut self, probability: f64) -> Option<&'a NamedKey> {
+        let keys = self.keys;
+        if keys.is_empty() || !self.rng.random_bool(probability) {
+            return None;
+        }
+        Some(&keys[self.rng.random_range(0..keys.len())])
+    }
+
+    /// Key numbers are huge, so they would overflow sums if every `u64` could be one.
+    fn number_or_key(&mut self) -> u64 {
+        if suggests_key(self.name)
+            && let Some(key) = self.key(0.8)
+        {
+            return key.number();
+        }
+        self.number().into()
+    }
+
+    fn text_or_key(&mut self) -> &'a str {
+        let probability = if suggests_key(self.name) { 0.8 } else { 0.25 };
+        match self.key(probability) {
+            Some(key) => key.name(),
+            None => self.text(),
+        }
     }
 
     /// Returns a number that fits every integer type, and is usually very small.
@@ -103,13 +203,13 @@ impl<'de> Deserializer<'de> for Random<'_> {
         deserialize_u8 visit_u8 |random| random.number(),
         deserialize_u16 visit_u16 |random| random.number().into(),
         deserialize_u32 visit_u32 |random| random.number().into(),
-        deserialize_u64 visit_u64 |random| random.number().into(),
+        deserialize_u64 visit_u64 |random| random.number_or_key(),
         deserialize_u128 visit_u128 |random| random.number().into(),
         deserialize_f32 visit_f32 |random| random.number().into(),
         deserialize_f64 visit_f64 |random| random.number().into(),
         deserialize_char visit_char |random| char::from(b'a' + random.number() % 5),
-        deserialize_str visit_str |random| random.text(),
-        deserialize_string visit_str |random| random.text(),
+        deserialize_str visit_str |random| random.text_or_key(),
+        deserialize_string visit_str |random| random.text_or_key(),
         deserialize_bytes visit_bytes |random| random.bytes(),
         deserialize_byte_buf visit_bytes |random| random.bytes(),
     );
@@ -136,9 +236,15 @@ impl<'de> Deserializer<'de> for Random<'_> {
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         mut self,
-        _: &'static str,
+        name: &'static str,
         visitor: V,
     ) -> Generated<V::Value> {
+        if name == "ClientId" {
+            // That's a session, not a key.
+            self.name = "";
+        } else if suggests_key(name) {
+            self.name = name;
+        }
         visitor.visit_newtype_struct(self.nested()?)
     }
 
@@ -147,6 +253,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
         visitor.visit_seq(Items {
             random: self.nested()?,
             remaining,
+            fields: &[],
         })
     }
 
@@ -154,6 +261,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
         visitor.visit_seq(Items {
             random: self.nested()?,
             remaining: len,
+            fields: &[],
         })
     }
 
@@ -168,19 +276,26 @@ impl<'de> Deserializer<'de> for Random<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
         let remaining = self.len();
+        self.name = "";
         visitor.visit_map(Items {
             random: self.nested()?,
             remaining,
+            fields: &[],
         })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
+        mut self,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Generated<V::Value> {
-        self.deserialize_tuple(fields.len(), visitor)
+        self.name = name;
+        visitor.visit_seq(Items {
+            random: self.nested()?,
+            remaining: fields.len(),
+            fields,
+        })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -192,10 +307,11 @@ impl<'de> Deserializer<'de> for Random<'_> {
         if variants.is_empty() {
             return Err(Error::custom("the type has no values"));
         }
-        let variant = self.rng.random_range(0..variants.len()) as u32;
+        let variant = self.rng.random_range(0..variants.len());
+        self.name = variants[variant];
         visitor.visit_enum(Variant {
             random: self.nested()?,
-            variant,
+            variant: variant as u32,
         })
     }
 
@@ -215,6 +331,8 @@ impl<'de> Deserializer<'de> for Random<'_> {
 struct Items<'a> {
     random: Random<'a>,
     remaining: usize,
+    /// The names of the remaining items, if they are a struct's fields.
+    fields: &'static [&'static str],
 }
 
 impl<'de> SeqAccess<'de> for Items<'_> {
@@ -228,7 +346,16 @@ impl<'de> SeqAccess<'de> for Items<'_> {
             return Ok(None);
         }
         self.remaining -= 1;
-        seed.deserialize(self.random.nested()?).map(Some)
+
+        let mut random = self.random.nested()?;
+        if let Some((&field, rest)) = self.fields.split_first() {
+            self.fields = rest;
+            // In `AddTenant { id }`, the outer name says more.
+            if !["id", "name"].contains(&field) {
+                random.name = field;
+            }
+        }
+        seed.deserialize(random).map(Some)
     }
 }
 
@@ -270,7 +397,9 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         seed.deserialize(self.random)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Generated<V::Value> {
+    fn tuple_variant<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Generated<V::Value> {
+        // In `Grant(u64, u64)`, we can't tell the key from the quota.
+        self.random.name = "";
         self.random.deserialize_tuple(len, visitor)
     }
 
@@ -279,7 +408,8 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Generated<V::Value> {
-        self.random.deserialize_tuple(fields.len(), visitor)
+        let name = self.random.name;
+        self.random.deserialize_struct(name, fields, visitor)
     }
 }
 
@@ -319,7 +449,7 @@ mod tests {
         let rng = &mut SmallRng::seed_from_u64(1);
         let mut kinds = BTreeSet::new();
         for _ in 0..200 {
-            let order: Order = generate(rng).unwrap();
+            let order: Order = generate(rng, &[]).unwrap();
             kinds.insert(kind(&order));
             assert_eq!(
                 hovercraft_core::service::decode(&hovercraft_core::service::encode(&order)),
@@ -333,8 +463,39 @@ mod tests {
     fn maps_tuples_and_numbers_are_generated() {
         let rng = &mut SmallRng::seed_from_u64(1);
         let drawn: Vec<BTreeMap<(u8, bool), f64>> =
-            (0..20).map(|_| generate(rng).unwrap()).collect();
+            (0..20).map(|_| generate(rng, &[]).unwrap()).collect();
         assert!(drawn.iter().any(|map| map.len() > 1));
+    }
+
+    #[test]
+    fn key_numbers_go_only_where_a_name_suggests_one() {
+        #[derive(Deserialize)]
+        enum Request {
+            AddTenant {
+                id: u64,
+                jobs_per_user: u64,
+                amount: u64,
+                label: String,
+            },
+        }
+
+        let keys = [NamedKey::new("alice", u64::MAX)];
+        let rng = &mut SmallRng::seed_from_u64(1);
+        let mut ids = BTreeSet::new();
+        let mut labels = BTreeSet::new();
+        for _ in 0..100 {
+            let Request::AddTenant {
+                id,
+                jobs_per_user,
+                amount,
+                label,
+            } = generate::<Request>(rng, &keys).unwrap();
+            assert!(jobs_per_user < 100 && amount < 100);
+            ids.insert(id);
+            labels.insert(label);
+        }
+        assert!(ids.contains(&u64::MAX) && ids.len() > 1, "{ids:?}");
+        assert!(labels.contains("alice") && labels.len() > 1, "{labels:?}");
     }
 
     #[test]
@@ -342,7 +503,7 @@ mod tests {
         #[derive(Debug, Deserialize)]
         enum Never {}
 
-        let error = generate::<Never>(&mut SmallRng::seed_from_u64(1)).unwrap_err();
+        let error = generate::<Never>(&mut SmallRng::seed_from_u64(1), &[]).unwrap_err();
         assert!(error.contains("no values"), "{error}");
     }
 }

@@ -47,6 +47,17 @@ impl SecurityOptions {
         }
     }
 
+    /// Turns on seals, because only they tell a node which key a client has. The attacks on them
+    /// stay as rare as they were, since they test the protocol rather than the service.
+    pub(crate) fn require_seals(&mut self) {
+        if !self.seals {
+            self.seals = true;
+            self.replays = false;
+            self.protector_clocks = false;
+            self.key_reloads = false;
+        }
+    }
+
     pub(super) fn configure(&self, config: &mut WorldConfig) {
         config.seals = self.seals;
         if self.keys {

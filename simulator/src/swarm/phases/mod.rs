@@ -139,7 +139,7 @@ pub(crate) fn run_plan(
     (report, recorded)
 }
 
-/// Returns options and a plan that agree on whether the run has an upgrade.
+/// Returns options and a plan that agree on whether the run has an upgrade, and keys.
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     let plan = plan.for_run(options);
     let old = if options.upgrades() {
@@ -149,6 +149,9 @@ fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     };
     let mut options = options.clone();
     options.upgrade.is_wanted = old.is_some();
+    if plan.has_named_keys {
+        options.security.require_seals();
+    }
     let plan = Plan {
         old,
         ..plan.clone()
@@ -171,6 +174,11 @@ fn observed_world(
                 .emit()
         };
         config.client_hellos = (0..config.clients).map(client_hello).collect();
+    }
+
+    if plan.has_named_keys {
+        let key = |number| (plan.keys.of(number).number(), plan.keys.rights_of(number));
+        config.client_keys = (0..config.clients).map(key).collect();
     }
 
     // Half of the version upgrades also move to a new HovercRaft release.

@@ -14,19 +14,28 @@ const SESSION_EXPIRED: &str = "session_closed(Expired)";
 
 /// The parts of a service that were executed. A clean run says nothing about the rest.
 ///
-/// Displays as a list of the parts that never ran.
+/// Displays as a list of the methods that never succeeded, and the parts that never ran.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Exercised {
-    /// Empty unless the request type is an enum.
-    variants: BTreeMap<String, bool>,
+    methods: BTreeMap<String, Reached>,
     /// `timer` is only listed once the service has set one.
     callbacks: BTreeMap<&'static str, bool>,
 }
 
+/// The best result of any call of a method.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+enum Reached {
+    #[default]
+    Nothing,
+    /// It returned `Err`, was refused, or its reply couldn't be sent.
+    Failure,
+    Success,
+}
+
 impl Exercised {
     pub(crate) fn of(plan: &Plan, logs: &Logs) -> Self {
-        let declared = plan.new.versions().own().request_variants();
-        let mut has_run = vec![false; declared.len()];
+        let methods = plan.new.methods();
+        let mut reached = vec![Reached::Nothing; methods.names().len()];
         let mut callbacks = BTreeMap::from(
             [SESSION_OPENED, SESSION_CLOSED, SESSION_EXPIRED].map(|name| (name, false)),
         );
@@ -52,10 +61,16 @@ impl Exercised {
                     Action::SessionClosed(_, SessionEnd::Expired) => SESSION_EXPIRED,
                     Action::SessionClosed(..) => SESSION_CLOSED,
                     Action::Write(request) | Action::Read(request) => {
-                        let is_executed = !matches!(done.result, CallResult::Refused(_));
-                        let flag = variant_of(request).and_then(|variant| has_run.get_mut(variant));
-                        if let Some(has_run) = flag {
-                            *has_run |= is_executed && call.context.version() >= first_version;
+                        let result = match &done.result {
+                            CallResult::Reply(reply) if !methods.is_error(reply) => {
+                                Reached::Success
+                            }
+                            _ => Reached::Failure,
+                        };
+                        if call.context.version() >= first_version
+                            && let Some(method) = methods.method_of(request)
+                        {
+                            reached[method] = reached[method].max(result);
                         }
                         continue;
                     }
@@ -64,67 +79,66 @@ impl Exercised {
             }
         }
 
-        let names = declared
-            .iter()
-            .map(|variant| variant.names.first().to_owned());
         Self {
-            variants: names.zip(has_run).collect(),
+            methods: methods.names().iter().cloned().zip(reached).collect(),
             callbacks,
         }
     }
 
     /// Merges in the results of other runs.
     pub fn merge(&mut self, other: &Self) {
-        for (name, has_run) in &other.variants {
-            *self.variants.entry(name.clone()).or_default() |= has_run;
+        for (name, reached) in &other.methods {
+            let best = self.methods.entry(name.clone()).or_default();
+            *best = (*best).max(*reached);
         }
         for (name, has_run) in &other.callbacks {
             *self.callbacks.entry(name).or_default() |= has_run;
         }
     }
 
-    /// Returns the request variants and callbacks that never ran.
+    /// Returns the methods and callbacks that never ran.
     pub fn never_ran(&self) -> Vec<&str> {
-        let variants = self
-            .variants
-            .iter()
-            .map(|(name, has_run)| (name.as_str(), has_run));
-        let callbacks = self
-            .callbacks
-            .iter()
-            .map(|(name, has_run)| (*name, has_run));
-        variants
-            .chain(callbacks)
-            .filter(|(_, has_run)| !**has_run)
-            .map(|(name, _)| name)
-            .collect()
+        let mut names = self.methods_that_reached(Reached::Nothing);
+        for (&name, has_run) in &self.callbacks {
+            if !has_run {
+                names.push(name);
+            }
+        }
+        names
     }
 
-    /// Returns whether a request variant or a timer never ran. Session callbacks don't count,
-    /// because the service may not implement them.
+    /// Returns the methods that were called, but always returned `Err` or failed otherwise.
+    pub fn never_succeeded(&self) -> Vec<&str> {
+        self.methods_that_reached(Reached::Failure)
+    }
+
+    /// Returns whether a method never succeeded, or a timer never fired. Session callbacks don't
+    /// count, because the service may not implement them.
     pub fn has_gaps(&self) -> bool {
-        self.variants.values().any(|has_run| !has_run) || self.callbacks.get(TIMER) == Some(&false)
+        self.methods.values().any(|best| *best != Reached::Success)
+            || self.callbacks.get(TIMER) == Some(&false)
+    }
+
+    fn methods_that_reached(&self, reached: Reached) -> Vec<&str> {
+        let methods = self.methods.iter().filter(|(_, best)| **best == reached);
+        methods.map(|(name, _)| name.as_str()).collect()
     }
 }
 
 impl fmt::Display for Exercised {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.never_ran().as_slice() {
-            [] => write!(f, "every request variant and callback ran"),
-            parts => write!(
-                f,
-                "never ran: {}; add runs, or generate requests that reach them",
-                parts.join(", ")
-            ),
+        let failed = self.never_succeeded();
+        let unused = self.never_ran();
+        if failed.is_empty() && unused.is_empty() {
+            return f.write_str("every method succeeded, and every callback ran");
         }
-    }
-}
 
-/// Decodes the variant number, which postcard writes first as a varint.
-fn variant_of(request: &[u8]) -> Option<usize> {
-    match *request {
-        [low @ ..0x80, ..] => Some(low.into()),
-        [low, high @ ..0x80, ..] => Some(usize::from(low & 0x7f) | usize::from(high) << 7),
-        _ => None,
+        if !failed.is_empty() {
+            write!(f, "never succeeded: {}; ", failed.join(", "))?;
+        }
+        if !unused.is_empty() {
+            write!(f, "never ran: {}; ", unused.join(", "))?;
+        }
+        f.write_str("add runs, or generate requests that reach them")
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 use history::subject::{Difference, Value, shorten};
-use hovercraft_core::service::audit::Mistake;
+use hovercraft_core::service::audit::{self, Mistake};
 
 use super::age::Age;
 use super::executed::{CallPosition, Executed, Finding, Record, Replica, State};
@@ -32,7 +32,7 @@ pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violati
     violation
 }
 
-fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
+pub(super) fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let index = finding.index().unwrap_or_default();
     let texts_of = |call: &Call| plan.formatters(call.context.version());
     let old = plan.first_version();
@@ -78,7 +78,7 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             _ = write!(
                 what,
                 "at index {index}: {message}\n  {}",
-                texts_of(call).call(call)
+                plan.call_text(call)
             );
             Violation::ServicePanicked { what }
         }
@@ -197,7 +197,11 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
 
 fn describe_outcome(plan: &Plan, call: &Call, done: &CallOutput) -> String {
     let texts = plan.formatters(call.context.version());
-    format!("\n  {}\n  result: {}", texts.call(call), texts.output(done))
+    format!(
+        "\n  {}\n  result: {}",
+        plan.call_text(call),
+        texts.output(done)
+    )
 }
 
 fn describe_results(
@@ -218,7 +222,7 @@ fn describe_results(
 
     let [one, other] = by;
     let mut what = format!("{one} and {other} executed the same log, but differ at index {index}");
-    _ = write!(what, "\n  {}", texts.call(call));
+    _ = write!(what, "\n  {}", plan.call_text(call));
     _ = write!(what, "\n  {one}: {}", texts.output(known));
     _ = write!(what, "\n  {other}: {}", texts.output(found));
     what += &difference_text(difference.as_ref());
@@ -295,12 +299,12 @@ fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &CallOutp
         _ => None,
     };
     let what = format!(
-        "at index {}, a failed transaction changed a field that is not undone{}{}\n  Only table \
-         rows, timers and events are undone; replacing a whole table is not. Change \
-         other fields after the last step that can fail, or keep them in a table.",
+        "at index {}, {}{}{}\n  {}",
         call.context.index(),
+        audit::describe_not_undone(plan.method_name(call)),
         describe_outcome(plan, call, done),
-        difference_text(change.as_ref())
+        difference_text(change.as_ref()),
+        audit::NOT_UNDONE_ADVICE
     );
     Violation::InvariantBroken { what }
 }
@@ -537,7 +541,7 @@ pub(super) fn last_calls(plan: &Plan, log: &Executed) -> Vec<String> {
         format!(
             "index {index}{}: {} -> {}",
             suffix.unwrap_or_default(),
-            texts.call(call),
+            plan.call_text(call),
             texts.output(done)
         )
     };

@@ -2,13 +2,14 @@ use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use history::subject::{Subject, Value, shorten};
+use history::subject::{NamedKey, Subject, Value, shorten};
 use hovercraft_core::Class;
-use hovercraft_core::service::{Fit, Machine, Versions};
+use hovercraft_core::service::{Fit, Machine, MethodTable, Versions};
 use rand::rngs::SmallRng;
 
 use super::age::Age;
 use super::executed::{Executed, Replica};
+use super::keys::Keys;
 use super::operation::Operation;
 use crate::probe::{Action, Call, CallOutput, CallResult};
 use crate::swarm::options::{Options, Schemas};
@@ -23,6 +24,9 @@ pub(crate) struct Plan {
     /// Builds the steady-state check's requests. If `None`, they are generated as usual.
     pub(crate) probe: Option<fn(Class) -> Bytes>,
     pub(crate) models: Vec<Model>,
+    pub(crate) keys: Keys,
+    /// Whether clients have those keys. Otherwise the seed decides if they have any, and which.
+    pub(crate) has_named_keys: bool,
     pub(crate) is_deterministic: bool,
     pub(crate) has_oversized: bool,
     /// Whether sessionless clients may send writes, which can take effect more than once.
@@ -36,8 +40,8 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn of<S: Subject<K>, K>(new: impl Fn() -> S + Send + Sync + 'static) -> Self {
         let texts = Formatters {
-            request: S::request_text,
-            reply: S::reply_text,
+            request: S::call_text,
+            reply: S::result_text,
             event: S::event_text,
             state: S::state_value,
             reply_value: S::reply_value,
@@ -47,6 +51,7 @@ impl Plan {
             new_machine: Arc::new(move || new().into_state_machine().into()),
             traced: Arc::default(),
             decodes: S::IS_TYPED.then_some(|request| S::decode_request(request).is_some()),
+            trace_methods: S::trace_methods,
             random_request: random_request::<S, K>,
             clients: None,
             invariants: Vec::new(),
@@ -58,6 +63,8 @@ impl Plan {
             old: None,
             probe: None,
             models: Vec::new(),
+            keys: Keys::default(),
+            has_named_keys: true,
             is_deterministic: false,
             has_oversized: true,
             has_sessionless_writes: true,
@@ -163,13 +170,44 @@ impl Plan {
         let random_request = build.random_request;
         match build.clients.as_ref().or(inherited) {
             Some(clients) => clients(options, number),
-            None => Box::new(move |rng, _| random_request(rng)),
+            None => Box::new(move |rng, client| random_request(rng, client.keys.all())),
         }
+    }
+
+    pub(super) fn call_text(&self, call: &Call) -> String {
+        let context = &call.context;
+        match &call.action {
+            Action::Write(request) | Action::Read(request) => {
+                let request = shorten(&(self.formatters(context.version()).request)(request));
+                let request = self.keys.name_numbers(request);
+                let name = context.client_key().and_then(|key| self.keys.name_of(key));
+                match (context.client(), name) {
+                    (Some(client), Some(name)) => format!("{request} of {client} ({name})"),
+                    (Some(client), None) => format!("{request} of {client}"),
+                    (None, Some(name)) => format!("{request} of an anonymous client ({name})"),
+                    (None, None) => request,
+                }
+            }
+            Action::Timer(id) => format!("timer {id}"),
+            Action::SessionOpened(client) => format!("session of {client} opened"),
+            Action::SessionClosed(client, reason) => {
+                format!("session of {client} closed: {reason:?}")
+            }
+        }
+    }
+
+    /// Returns the name of the method that `call` executes, or `None` for a callback.
+    pub(super) fn method_name(&self, call: &Call) -> Option<&str> {
+        let (Action::Write(request) | Action::Read(request)) = &call.action else {
+            return None;
+        };
+        let methods = self.build_of(call.context.version()).methods();
+        Some(methods.names()[methods.method_of(request)?].as_str())
     }
 }
 
-fn random_request<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
-    let request = S::random_request(rng).unwrap_or_else(|error| {
+fn random_request<S: Subject<K>, K>(rng: &mut SmallRng, keys: &[NamedKey]) -> Bytes {
+    let request = S::random_request_with(rng, keys).unwrap_or_else(|error| {
         panic!(
             "cannot generate random requests: {error}. Provide a generator with \
              `.requests(|rng, client| …)`"
@@ -185,7 +223,8 @@ pub(crate) struct Build {
     traced: Arc<OnceLock<Traced>>,
     /// Checks whether a request decodes. `None` for a `StateMachine`, which decodes its own.
     decodes: Option<fn(&Bytes) -> bool>,
-    random_request: fn(&mut SmallRng) -> Bytes,
+    trace_methods: fn() -> MethodTable,
+    random_request: fn(&mut SmallRng, &[NamedKey]) -> Bytes,
     pub(crate) clients: Option<NewGenerator>,
     pub(crate) invariants: Vec<Invariant>,
     pub(crate) formatters: Formatters,
@@ -194,6 +233,7 @@ pub(crate) struct Build {
 struct Traced {
     versions: Arc<Versions>,
     classifier: fn(u32, &[u8]) -> Class,
+    methods: MethodTable,
 }
 
 impl Build {
@@ -210,6 +250,7 @@ impl Build {
             Traced {
                 versions: Arc::new(versions),
                 classifier: machine.classifier(),
+                methods: (self.trace_methods)(),
             }
         })
     }
@@ -225,6 +266,10 @@ impl Build {
 
     pub(crate) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         self.traced().classifier
+    }
+
+    pub(super) fn methods(&self) -> &MethodTable {
+        &self.traced().methods
     }
 
     pub(crate) fn is_typed(&self) -> bool {
@@ -285,9 +330,14 @@ pub(crate) struct Formatters {
 }
 
 /// A simulated client, as seen by its request generator.
+///
+/// Every client has a named key. Client 0 has the key `admin`, which is the only one with operator
+/// rights. The next ones have `alice`, `bob` and `carol`, or the names that you
+/// [choose](crate::Check::key_names), and then the keys repeat.
 #[derive(Debug)]
 pub struct SimulatedClient {
     pub(crate) number: usize,
+    pub(crate) keys: Keys,
     pub(crate) has_session: bool,
     pub(crate) age: Age,
     pub(crate) version: u32,
@@ -300,6 +350,34 @@ impl SimulatedClient {
     /// Returns the client's number, starting at 0.
     pub fn number(&self) -> usize {
         self.number
+    }
+
+    /// Returns the name of the client's key.
+    pub fn key_name(&self) -> &str {
+        self.keys.of(self.number).name()
+    }
+
+    /// Returns the number that the service sees as the client's
+    /// [`client_key`](hovercraft_core::QueryContext::client_key).
+    pub fn key(&self) -> u64 {
+        self.keys.of(self.number).number()
+    }
+
+    /// Returns whether the service sees the client as an
+    /// [operator](hovercraft_core::QueryContext::is_operator).
+    pub fn is_operator(&self) -> bool {
+        self.keys.is_operator(self.number)
+    }
+
+    /// Picks one of the clients' key names, for example to grant it access. It may be this
+    /// client's own.
+    pub fn random_key_name(&self, rng: &mut SmallRng) -> &str {
+        self.keys.random(rng).name()
+    }
+
+    /// Like [`random_key_name`](Self::random_key_name), but returns the key's number.
+    pub fn random_key(&self, rng: &mut SmallRng) -> u64 {
+        self.keys.random(rng).number()
     }
 
     /// Returns whether the client has a session.
@@ -343,23 +421,6 @@ impl SimulatedClient {
 const GENERATION_ATTEMPTS_MAX: u32 = 200;
 
 impl Formatters {
-    pub(super) fn call(&self, call: &Call) -> String {
-        match &call.action {
-            Action::Write(request) | Action::Read(request) => {
-                let request = shorten(&(self.request)(request));
-                match call.context.client() {
-                    Some(client) => format!("{request} of {client}"),
-                    None => request,
-                }
-            }
-            Action::Timer(id) => format!("timer {id}"),
-            Action::SessionOpened(client) => format!("session of {client} opened"),
-            Action::SessionClosed(client, reason) => {
-                format!("session of {client} closed: {reason:?}")
-            }
-        }
-    }
-
     pub(super) fn output(&self, done: &CallOutput) -> String {
         let mut text = self.answer(&done.result);
         for (client, message) in &done.messages {

@@ -51,29 +51,16 @@ pub(super) fn shortest_reproduction(
     };
     let mut lines = trial.run(&calls)?;
 
-    // Delta debugging: try dropping each half, then each quarter, and so on.
-    let mut chunk_len = calls.len().div_ceil(2);
-    let mut has_removed = false;
-    while chunk_len > 0 {
-        let mut end = calls.len();
-        while end > 0 && trial.cost < CALL_BUDGET {
-            let start = end.saturating_sub(chunk_len);
-            let remaining = [&calls[..start], &calls[end..]].concat();
-            if let Some(remaining_lines) = trial.run(&remaining) {
-                calls = remaining;
-                lines = remaining_lines;
-                has_removed = true;
-            }
-            end = start;
+    minimize(calls, |remaining| {
+        if trial.cost >= CALL_BUDGET {
+            return None;
         }
-
-        // Keep removing single calls until that no longer helps.
-        if chunk_len > 1 {
-            chunk_len = chunk_len.div_ceil(2);
-        } else if !std::mem::take(&mut has_removed) {
-            break;
-        }
-    }
+        let Some(shorter) = trial.run(remaining) else {
+            return Some(false);
+        };
+        lines = shorter;
+        Some(true)
+    });
 
     if lines.len() > SHOWN_CALLS_MAX {
         return None;
@@ -82,6 +69,39 @@ pub(super) fn shortest_reproduction(
         "\n  From the initial state, this suffices:\n    {}",
         lines.join("\n    ")
     ))
+}
+
+/// Passes ever shorter selections of `items` to `still_fails`, so the last one that it accepts is
+/// the shortest. It returns `None` to end the search.
+pub(super) fn minimize<T: Clone>(
+    mut items: Vec<T>,
+    mut still_fails: impl FnMut(&[T]) -> Option<bool>,
+) {
+    // Delta debugging: try dropping each half, then each quarter, and so on.
+    let mut chunk_len = items.len().div_ceil(2);
+    let mut has_removed = false;
+    while chunk_len > 0 {
+        let mut end = items.len();
+        while end > 0 {
+            let start = end.saturating_sub(chunk_len);
+            let remaining = [&items[..start], &items[end..]].concat();
+            let Some(fails) = still_fails(&remaining) else {
+                return;
+            };
+            if fails {
+                items = remaining;
+                has_removed = true;
+            }
+            end = start;
+        }
+
+        // Keep removing single items until that no longer helps.
+        if chunk_len > 1 {
+            chunk_len = chunk_len.div_ceil(2);
+        } else if !std::mem::take(&mut has_removed) {
+            break;
+        }
+    }
 }
 
 struct Trial<'a> {
@@ -193,7 +213,7 @@ impl<'a> Trial<'a> {
         lines: &mut Vec<String>,
     ) -> Option<bool> {
         let texts = self.plan.formatters(call.context.version());
-        let mut text = texts.call(call);
+        let mut text = self.plan.call_text(call);
         if !matches!(call.action, Action::Timer(_))
             && let Some(id) = copies[0].due_timer(call.context.now())
         {
@@ -235,6 +255,6 @@ impl<'a> Trial<'a> {
 }
 
 /// Extracts a panic's location, since the rest of the message may vary between executions.
-fn panic_location(message: &str) -> Option<&str> {
+pub(super) fn panic_location(message: &str) -> Option<&str> {
     message.rsplit(" (").next()
 }

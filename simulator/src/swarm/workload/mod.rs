@@ -83,6 +83,7 @@ impl ClientWork {
             generator: plan.generator(age, options, number),
             state: SimulatedClient {
                 number,
+                keys: plan.keys.clone(),
                 has_session,
                 age,
                 version: plan.first_version(),

@@ -4,6 +4,7 @@
 //! Each node has a real [`PacketProtector`] for its network thread. Half the time, it has a second
 //! protector for its apply thread. Operators and even-numbered clients hold the cluster's key file,
 //! while other clients have their own keys, named `client-1`, `client-3` and so on.
+//! [`WorldConfig::client_keys`] overrides that.
 //!
 //! A run is normally too short for a protector's salts to be renewed or to expire. The simulator
 //! therefore adds an offset to the time of day that protectors see, and shifts the offset to skip
@@ -84,6 +85,8 @@ struct Machine {
     key_change: Option<KeyChange>,
     /// The name in this client's key file, if it was given another one.
     client_name: Option<String>,
+    /// This client's entry in [`WorldConfig::client_keys`].
+    configured_key: Option<(u64, u8)>,
 }
 
 #[derive(Debug)]
@@ -102,11 +105,20 @@ impl Seals {
     pub(super) fn new(world: &WorldConfig) -> Self {
         let mut rng = stream(world.seed, "seals", 0);
         let first = ClusterSecrets::generate(|| Secret::new(rng.random()));
+        let mut machines = BTreeMap::new();
+        for (number, key) in world.client_keys.iter().enumerate() {
+            let machine = Machine {
+                configured_key: Some(*key),
+                ..Machine::default()
+            };
+            machines.insert(Party::Client(number), machine);
+        }
+
         Self {
             secrets: first.clone(),
             rotation_steps: 0,
             original_secrets: first,
-            machines: BTreeMap::new(),
+            machines,
             rng,
             first_operator: world.clients - world.operators,
             has_multicast: !world.unicast,
@@ -462,6 +474,9 @@ impl Machine {
         number: usize,
         first_operator: usize,
     ) -> ClientKeys {
+        if let Some((key, rights)) = self.configured_key {
+            return secrets.client(key, rights, 0);
+        }
         let key = match &self.client_name {
             Some(name) => client_number(name),
             None if number.is_multiple_of(2) || number >= first_operator => return secrets.owner(),

@@ -103,6 +103,7 @@ pub fn check_of<M: StateMachine>(
             |reply| decode_reply(&reply),
         )
         .sessionless_writes()
+        .optional_keys()
         .deterministic()
 }
 

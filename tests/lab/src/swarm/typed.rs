@@ -54,6 +54,7 @@ fn check_of<V: Version>() -> Check<Parallel<Counter<V>>, Valuewise> {
             let options = options.clone();
             Box::new(move |rng, client| request::<V>(&options, rng, client))
         })
+        .optional_keys()
         .deterministic()
 }
 

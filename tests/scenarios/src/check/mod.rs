@@ -1,6 +1,7 @@
 //! Tests of `simulator::check`, the API that users call to test their own services.
 
 mod feeds;
+mod methods;
 #[expect(
     clippy::disallowed_methods,
     reason = "the tests read the page written for a failed run"

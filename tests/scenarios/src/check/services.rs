@@ -234,19 +234,24 @@ fn book(mistake: Mistake) -> Check<Book, Valuewise> {
     .invariant(|book| book.is_balanced())
 }
 
-/// Returns the failure that `mistake` causes, after checking that its run was shrunk.
+/// Returns the failure that `mistake` causes, after checking that its run was shrunk. A walk would
+/// find it first, so there are none.
 fn failure(mistake: Mistake) -> Failure {
-    let failure = book(mistake).find(RUNS).expect("the mistake is found");
+    let failure = book(mistake)
+        .walks(0)
+        .find(RUNS)
+        .expect("the mistake is found");
     println!("{failure}\n");
 
-    let options = failure.shrunk.case.options();
+    let options = failure
+        .shrunk
+        .as_ref()
+        .expect("a run failed")
+        .case
+        .options();
     let size = options.workload.operations * options.clients.count();
     assert!(size <= 40, "{size} operations are left");
     assert!(options.faults().len() <= 1, "{options}");
-    assert_eq!(
-        failure.first.verdict.kind(),
-        failure.shrunk.report.verdict.kind()
-    );
 
     let page = std::fs::read_to_string(failure.page.as_ref().expect("the page was written"))
         .expect("it can be read");
@@ -259,7 +264,7 @@ fn failure(mistake: Mistake) -> Failure {
 
 /// Returns the explanation of why two replicas differ.
 fn difference(failure: &Failure) -> &str {
-    match &failure.shrunk.report.verdict {
+    match &failure.verdict {
         Verdict::Safety(Violation::NotDeterministic { what }) => what,
         other => panic!("{other}"),
     }
@@ -318,7 +323,7 @@ fn an_order_that_is_filled_twice_is_found() {
     let text = failure.to_string();
     assert!(
         matches!(
-            failure.first.verdict,
+            failure.verdict,
             Verdict::Safety(Violation::InvariantBroken { .. })
         ),
         "{text}"
@@ -330,9 +335,7 @@ fn an_order_that_is_filled_twice_is_found() {
 
     // The shrunk log needs only the order and the two that filled it.
     let requests = failure
-        .shrunk
-        .report
-        .log
+        .calls
         .iter()
         .filter(|call| !call.contains("session of"));
     assert!((2..=6).contains(&requests.count()), "{text}");
@@ -358,7 +361,7 @@ fn a_field_that_is_missing_in_snapshots_is_found() {
 #[test]
 fn a_panic_is_reported_with_its_request() {
     let failure = failure(Mistake::Panic);
-    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
+    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.verdict else {
         panic!("{failure}")
     };
     assert!(
@@ -395,6 +398,7 @@ impl Service for Votes {
 #[ignore = "second tier"]
 fn a_hash_map_in_the_state_is_found() {
     let failure = simulator::check(Votes::default)
+        .walks(0)
         .find(RUNS)
         .expect("replicas write different snapshots");
     assert!(difference(&failure).contains("use a BTreeMap"), "{failure}");
@@ -450,11 +454,12 @@ fn a_history_that_contradicts_the_model_is_found() {
 
     let failure = check()
         .model_by_part::<Lossy, u8>(|vote| Some((vote, vote)), Some)
+        .walks(0)
         .find(RUNS);
     let failure = failure.expect("some run has ten votes for one candidate");
     assert!(
         matches!(
-            failure.first.verdict,
+            failure.verdict,
             Verdict::Safety(Violation::NotLinearizable { .. })
         ),
         "{failure}"
@@ -506,17 +511,18 @@ fn alarm_that_is_never_cleared() -> Check<Alarm, Valuewise> {
 #[test]
 fn a_panic_in_a_timer_of_an_hour_is_found() {
     let failure = alarm_that_is_never_cleared()
+        .walks(0)
         .find(20)
         .expect("a run fires the timer");
 
-    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
+    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.verdict else {
         panic!("{failure}")
     };
     assert!(what.contains("the alarm rings"), "{what}");
 }
 
 #[test]
-fn the_summary_lists_a_request_variant_and_a_callback_that_never_ran() {
+fn the_summary_lists_a_method_and_a_callback_that_never_ran() {
     let simulation = Simulation::from(alarm_that_is_never_cleared());
     // `--without all` also disables time jumps, so the timer never fires.
     let case = simulation
@@ -575,11 +581,85 @@ fn a_service_that_relies_on_a_punctual_timer_of_an_hour_is_found() {
 fn assert_expired_hold_is_used<const MILLIS: u64>() {
     let check: Check<Hold<MILLIS>, Valuewise> =
         simulator::check(Hold::<MILLIS>::default).requests(|_, _| 0);
-    let failure = check.find(20).expect("a request overtakes the timer");
+    let failure = check
+        .walks(0)
+        .find(20)
+        .expect("a request overtakes the timer");
 
-    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
+    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.verdict else {
         panic!("{failure}")
     };
     assert!(what.contains("an expired hold is used"), "{what}");
     assert!(what.contains("(while timer 1 is overdue)"), "{what}");
+}
+
+/// Returns the failure that the walks find without any run, after checking that it was shrunk.
+#[track_caller]
+fn failed_walk<S: Service>(check: Check<S, Valuewise>, lines_max: usize) -> Failure {
+    let failure = check.walks(200).find(0).expect("a walk fails");
+    let text = failure.to_string();
+    assert!(
+        (1..=lines_max).contains(&failure.calls.len()) && text.contains("REPLAY='--walk "),
+        "{text}"
+    );
+    failure
+}
+
+#[test]
+fn walks_pass_a_correct_service() {
+    let failure = book(Mistake::None).walks(100).find(0);
+    assert_eq!(failure.map(|failure| failure.to_string()), None);
+}
+
+#[test]
+fn a_walk_finds_a_broken_invariant() {
+    let failure = failed_walk(book(Mistake::DoubleFill), 12);
+    assert!(
+        matches!(
+            failure.verdict,
+            Verdict::Safety(Violation::InvariantBroken { .. })
+        ),
+        "{failure}"
+    );
+}
+
+#[test]
+fn a_walk_finds_the_order_of_a_hash_map() {
+    let failure = failed_walk(book(Mistake::HashMapInApply), 20);
+    assert!(difference(&failure).contains("HashMap"), "{failure}");
+}
+
+#[test]
+fn a_walk_finds_a_field_that_is_missing_in_snapshots() {
+    let failure = failed_walk(book(Mistake::SkippedField), 40);
+    assert!(difference(&failure).contains("#[serde(skip)]"), "{failure}");
+}
+
+#[test]
+fn a_walk_finds_a_reply_that_contradicts_the_model() {
+    let check = simulator::check(OrderedVotes::default)
+        .requests(|rng, _| rng.random_range(0..2))
+        .model_by_part::<Lossy, u8>(|vote| Some((vote, vote)), Some);
+    let failure = failed_walk(check, 19);
+
+    let votes = failure.calls.iter().filter(|line| line.contains(" -> "));
+    assert_eq!(votes.count(), 10, "{failure}");
+}
+
+#[test]
+fn a_walk_waits_for_a_timer_of_an_hour() {
+    let failure = failed_walk(alarm_that_is_never_cleared(), 3);
+    let last = failure.calls.last().expect("there are calls");
+    assert_eq!(last, "timer 1 -> panics", "{failure}");
+    assert!(failure.calls[1].ends_with(" s pass)"), "{failure}");
+}
+
+#[test]
+fn a_walk_lets_a_request_overtake_a_timer() {
+    let failure = failed_walk(simulator::check(Hold::<3_600_000>::default), 3);
+    let last = failure.calls.last().expect("there are calls");
+    assert!(
+        last.ends_with("(while timer 1 is overdue) -> panics"),
+        "{failure}"
+    );
 }

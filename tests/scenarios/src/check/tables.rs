@@ -304,7 +304,7 @@ fn a_failed_write_that_has_raised_a_counter_is_reported_with_one_call() {
 
     let text = report.verdict.to_string();
     assert!(
-        text.contains("a field that is not undone") && text.contains(".writes"),
+        text.contains("a field that is not rolled back") && text.contains(".writes"),
         "{text}"
     );
     assert_eq!(

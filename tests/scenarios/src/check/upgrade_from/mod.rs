@@ -180,7 +180,7 @@ fn new_behaviour_before_the_change_is_found_and_reduced() {
         assert!(text.contains(words), "{text}");
     }
     assert!(
-        text.contains(" and 0 faults") && failure.shrunk.case.options().upgrades(),
+        text.contains(" and 0 faults") && failure.shrunk.unwrap().case.options().upgrades(),
         "{text}"
     );
     assert!(
