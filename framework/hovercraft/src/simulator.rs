@@ -1,28 +1,44 @@
-//! Testing a service in simulated clusters, with injected faults.
+//! Testing a service with random calls, on one replica and in simulated clusters with faults.
 //!
-//! Pass your service to [`check`], and describe the requests to send and the invariants that must
+//! Pass your service to [`check`], and describe the calls to make and the invariants that must
 //! hold:
 //!
 //! ```
-//! # #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! # struct Counter { count: u64 }
-//! # #[hovercraft::service]
-//! # impl Counter {
-//! #     pub fn get(&self) -> u64 { self.count }
-//! #     pub fn add(&mut self, amount: u64) -> u64 { self.count += amount; self.count }
-//! # }
 //! use hovercraft::simulator;
 //! use hovercraft::simulator::rand::Rng;
 //!
-//! // Put this in a #[test]. More runs find more bugs; 200 take about a minute.
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter {
+//!     count: u64,
+//! }
+//!
+//! #[hovercraft::service]
+//! impl Counter {
+//!     pub fn get(&self) -> u64 {
+//!         self.count
+//!     }
+//!
+//!     pub fn add(&mut self, amount: u64) -> u64 {
+//!         self.count += amount;
+//!         self.count
+//!     }
+//! }
+//!
+//! // Put this in a #[test]. More runs find more bugs.
 //! simulator::check(Counter::default)
-//!     .requests(|rng, _client| match rng.random_range(0..9) {
-//!         0..4 => CounterRequest::get(),
-//!         amount => CounterRequest::add(amount),
+//!     .requests(|rng, _client| {
+//!         if rng.random() {
+//!             CounterRequest::get()
+//!         } else {
+//!             CounterRequest::add(rng.random_range(1..9))
+//!         }
 //!     })
 //!     .invariant(|counter| counter.count < 1_000_000)
 //!     .runs(3);
 //! ```
+//!
+//! Without [`requests`](Check::requests), clients call all methods with random arguments. Every
+//! client has a [named key](SimulatedClient), so the calls can get past your access checks.
 //!
 //! A [`Model`] is an independent, simpler specification of the service. With [`Check::model`],
 //! every reply must be consistent with it:

@@ -1,7 +1,8 @@
 //! Unit testing a service, without threads, sockets or a real clock.
 //!
 //! A [`Harness`] runs one instance of your service, using the same code that executes the log on a
-//! node. Your test makes the calls and controls the passage of time:
+//! node. Your test calls it through the service's [generated client](crate::methods), and controls
+//! the passage of time:
 //!
 //! ```
 //! use std::collections::BTreeSet;
@@ -10,37 +11,38 @@
 //! use hovercraft::Context;
 //! use hovercraft::testing::Harness;
 //!
+//! /// Seats on hold. A hold expires after ten minutes.
 //! #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! struct Seats {
-//!     held: BTreeSet<u64>,
+//! struct Holds {
+//!     seats: BTreeSet<u64>,
 //! }
 //!
 //! #[hovercraft::service]
-//! impl Seats {
-//!     /// Holds a seat for ten minutes, if it's free.
+//! impl Holds {
 //!     pub fn hold(&mut self, seat: u64, context: &mut Context<'_>) -> bool {
 //!         let deadline = context.now() + Duration::from_secs(600);
-//!         let is_free = self.held.insert(seat) || context.is_timer_overdue(seat);
+//!         let is_free = self.seats.insert(seat) || context.is_timer_overdue(seat);
 //!         is_free && context.set_timer(seat, deadline).is_ok()
 //!     }
 //!
 //!     fn timer(&mut self, seat: u64, _: &mut Context<'_>) {
-//!         self.held.remove(&seat);
+//!         self.seats.remove(&seat);
 //!     }
 //! }
 //!
-//! let mut seats = SeatsClient::from(Harness::new(Seats::default));
-//! assert_eq!(seats.hold(7), Ok(true));
+//! // The client dereferences to the harness.
+//! let mut holds = HoldsClient::from(Harness::new(Holds::default));
+//! assert_eq!(holds.hold(7), Ok(true));
 //!
-//! seats.restart();
-//! assert_eq!(seats.hold(7), Ok(false));
+//! holds.restart();
+//! assert_eq!(holds.hold(7), Ok(false));
 //!
 //! // This call overtakes the timer, as it can on a busy node.
-//! seats.advance(Duration::from_secs(600));
-//! assert_eq!(seats.hold(7), Ok(true));
+//! holds.advance(Duration::from_secs(600));
+//! assert_eq!(holds.hold(7), Ok(true));
 //!
-//! seats.advance(Duration::from_secs(600));
-//! assert!(seats.state().held.is_empty());
+//! holds.advance(Duration::from_secs(600));
+//! assert!(holds.state().seats.is_empty());
 //! ```
 //!
 //! A single instance can't show that a service is deterministic or can be upgraded. Use the
