@@ -53,6 +53,8 @@ pub(crate) enum Action {
     Timer(u64),
     SessionOpened(ClientId),
     SessionClosed(ClientId, SessionEnd),
+    /// The switch to the context's version.
+    Upgrade,
 }
 
 impl Action {
@@ -71,6 +73,8 @@ impl Action {
             Self::SessionClosed(client, reason) => {
                 machine.session_closed(*client, *reason, context)
             }
+            // A replica must have switched before it executes any call of the new version.
+            Self::Upgrade => {}
         }
 
         match self {
@@ -98,7 +102,7 @@ pub enum CallResult {
     Refused(Bytes),
     /// The reply was too large for the client.
     TooLong,
-    /// Timers and session callbacks have no reply.
+    /// Timers and other callbacks have no reply.
     None,
 }
 

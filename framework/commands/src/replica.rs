@@ -97,8 +97,10 @@ impl Replica {
     pub(crate) fn upgrade(
         &mut self,
         to: &Descriptor,
-        context: &QueryContext,
+        query_context: QueryContext,
     ) -> Result<(), String> {
-        self.machine.upgrade(to, context)
+        self.effects.messages.clear();
+        let mut context = Context::new(query_context, &mut self.effects);
+        self.machine.upgrade(to, &mut context)
     }
 }

@@ -374,9 +374,11 @@ impl Calls {
     }
 }
 
-/// Returns whether `calls` is a permutation of `expected`, which must have no duplicates.
+/// Returns whether `calls` is a permutation of `expected`, which must have no duplicates. A version
+/// switch doesn't count, because the model only predicts session callbacks.
 fn calls_match(calls: &[RecordedCall], expected: &[Action]) -> bool {
-    calls.len() == expected.len()
+    let is_predicted = |recorded: &&RecordedCall| recorded.call.action != Action::Upgrade;
+    calls.iter().filter(is_predicted).count() == expected.len()
         && expected
             .iter()
             .all(|action| calls.iter().any(|recorded| recorded.call.action == *action))

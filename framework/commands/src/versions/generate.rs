@@ -60,6 +60,7 @@ pub(super) fn generate_recording(
     let mut recording = Recording {
         descriptor: (**current).clone(),
         parts,
+        switches: Vec::new(),
     };
 
     drop_varying_reads(&trial, &mut recording);

@@ -4,7 +4,8 @@
 //! new one. Most projects don't keep old code around to test this against. Instead, `hovercraft
 //! record` runs a random history of calls on the current version, and saves its types, replies and
 //! snapshots. [`check`] later replays each history on the new code, with the recorded version
-//! active.
+//! active. A file also says what the switch from each earlier recording did, because a later build
+//! may have to execute that entry too.
 
 mod generate;
 mod recording;
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use self::recording::Recording;
+use self::recording::{Recording, Switch};
 pub use self::trial::Candidate;
 use crate::naming::binary_name;
 use crate::output::Failure;
@@ -33,11 +34,18 @@ pub(crate) const DEFAULT_DIRECTORY: &str = "versions";
 pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
     let files = list_recordings(directory)?;
     let mut name = None;
+    let mut recordings = Vec::new();
     // Start with the newest file, whose service name all older versions must share.
     for (version, path) in files.iter().rev() {
         let recording = read_recording(path, *version)?;
         let name = name.get_or_insert_with(|| recording.descriptor.name().to_owned());
         compare(candidate, name, &recording, directory)?;
+        recordings.push(recording);
+    }
+    for (position, later) in recordings.iter().enumerate() {
+        for earlier in &recordings[position + 1..] {
+            compare_switch(candidate, earlier, later, directory)?;
+        }
     }
 
     let version = candidate.version();
@@ -80,7 +88,17 @@ pub(crate) fn record(
         ));
     }
 
-    let recording = generate::generate_recording(candidate, name, requests)?;
+    let mut recording = generate::generate_recording(candidate, name, requests)?;
+    // It's for `check` to report an earlier file that is damaged, or a switch that fails.
+    for (&from, path) in list_recordings(directory)?.range(..version) {
+        if let Ok(earlier) = read_recording(path, from)
+            && let Some(Ok(facts)) =
+                replay::switch_facts(candidate, &earlier, &recording.descriptor)
+        {
+            recording.switches.push(Switch { from, facts });
+        }
+    }
+
     let text = recording.to_string();
     fs::create_dir_all(directory)
         .and_then(|()| fs::write(&file, &text))
@@ -134,6 +152,44 @@ fn compare(
     ))
     .means(finding.what)
     .todo(format!("{remedy}\n{alternative}").trim_start()))
+}
+
+fn compare_switch(
+    candidate: &Candidate,
+    earlier: &Recording,
+    later: &Recording,
+    directory: &Path,
+) -> Result<(), Failure> {
+    let Err(difference) = replay::replay_switch(candidate, earlier, later) else {
+        return Ok(());
+    };
+
+    let from = earlier.descriptor.version();
+    let to = later.descriptor.version();
+    let alternative = if to == candidate.version() {
+        format!(
+            "If no cluster or backup uses version {to}, replace the file with `{} --force`.",
+            record_command(directory)
+        )
+    } else {
+        format!(
+            "If no cluster or backup uses version {from} any more, delete {}.",
+            recording_path(directory, from).display()
+        )
+    };
+
+    Err(Failure::new(format!(
+        "the current code does not switch from version {from} to version {to} as recorded in {}",
+        recording_path(directory, to).display()
+    ))
+    .means(format!(
+        "At the end of the history of version {from}:\n{difference}"
+    ))
+    .todo(format!(
+        "Every build must execute this switch in the same way. Keep the migration, the defaults \
+         of the new fields, and what `upgraded` does when `from` is {from} and \
+         `context.version()` is {to}.\n{alternative}"
+    )))
 }
 
 fn record_command(directory: &Path) -> String {

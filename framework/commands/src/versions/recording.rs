@@ -14,7 +14,8 @@
 //! ```
 //!
 //! Each step has a log index, a log time and a call, followed by its indented [`Fact`]s. Anything
-//! after `#` is a comment and is never compared.
+//! after `#` is a comment and is never compared. From version 2 on, a line such as `upgrade 1` may
+//! precede the end, with the facts of a [`Switch`].
 //!
 //! These files live in users' repositories for years. Any change to their meaning, including to
 //! [`Step::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`FORMAT`] and a
@@ -53,6 +54,14 @@ pub(super) struct Recording {
     pub(super) descriptor: Descriptor,
     /// The history from the initial state. Never empty.
     pub(super) parts: Vec<Part>,
+    pub(super) switches: Vec<Switch>,
+}
+
+/// What happens when the history of an earlier recording ends with a switch to this version.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Switch {
+    pub(super) from: u32,
+    pub(super) facts: Vec<Fact>,
 }
 
 /// Consecutive calls and the snapshot that follows them.
@@ -75,7 +84,7 @@ pub(super) struct Step {
     pub(super) facts: Vec<Fact>,
 }
 
-/// One result of a call: a reply, an event, a timer change or a panic.
+/// One result of a call: a reply, an event, a timer change, a panic, or the state after a switch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Fact {
     /// What a replay compares, such as `reply 0003`.
@@ -273,6 +282,13 @@ impl fmt::Display for Recording {
                 writeln!(f, "  pending {id} {}", format_time(at))?;
             }
         }
+
+        for switch in &self.switches {
+            writeln!(f, "\nupgrade {}", switch.from)?;
+            for fact in &switch.facts {
+                write_line(f, &format!("  {}", fact.exact), &fact.text)?;
+            }
+        }
         writeln!(f, "\nend")
     }
 }
@@ -317,6 +333,7 @@ impl FromStr for Recording {
         Ok(Self {
             descriptor,
             parts: reader.parts,
+            switches: reader.switches,
         })
     }
 }
@@ -325,6 +342,7 @@ impl FromStr for Recording {
 struct BodyParser {
     parts: Vec<Part>,
     steps: Vec<Step>,
+    switches: Vec<Switch>,
     has_ended: bool,
 }
 
@@ -360,8 +378,16 @@ impl BodyParser {
                     .ok()?;
             }
             ["end"] if self.steps.is_empty() && !self.parts.is_empty() => self.has_ended = true,
+            ["upgrade", from] if self.steps.is_empty() => self.switches.push(Switch {
+                from: from.parse().ok()?,
+                facts: Vec::new(),
+            }),
             _ if line.starts_with(' ') => {
-                self.steps.last_mut()?.facts.push(Fact {
+                let facts = match self.steps.last_mut() {
+                    Some(step) => &mut step.facts,
+                    None => &mut self.switches.last_mut()?.facts,
+                };
+                facts.push(Fact {
                     exact: words.join(" "),
                     text: text.to_owned(),
                 });

@@ -9,8 +9,9 @@ const RESTART_REMEDY: &str = "A node must give the same results whether or not i
                               snapshots. Use a new field only once `context.version()` has reached \
                               the version that added it.";
 
-const UPGRADE_REMEDY: &str = "Fix the migration, or the defaults of the new fields. They must \
-                              accept every state of the old version, and depend on nothing else.";
+const UPGRADE_REMEDY: &str = "Fix the migration, `upgraded`, or the defaults of the new fields. \
+                              They must accept every state of the old version, and depend on \
+                              nothing else.";
 
 /// The first difference between the current code and a recording.
 #[derive(Debug)]
@@ -134,6 +135,39 @@ pub(super) fn replay(
     })
 }
 
+/// Returns what `candidate` does at a switch from `earlier` to `later`, or `None` if a node would
+/// refuse to execute that switch.
+pub(super) fn switch_facts(
+    candidate: &Candidate,
+    earlier: &Recording,
+    later: &Descriptor,
+) -> Option<Result<Vec<Fact>, String>> {
+    let from = &earlier.descriptor;
+    let versions = candidate.versions(later.name()).ok()?;
+    versions.check(from).ok()?;
+    versions.check_change(from.version(), later).ok()?;
+    Some(Trial::new(candidate, versions.own(), later).switch_from(earlier))
+}
+
+/// Checks that `candidate` repeats the recorded switch from `earlier` to `later`, if there is one.
+pub(super) fn replay_switch(
+    candidate: &Candidate,
+    earlier: &Recording,
+    later: &Recording,
+) -> Result<(), String> {
+    let from = earlier.descriptor.version();
+    let Some(switch) = later.switches.iter().find(|switch| switch.from == from) else {
+        return Ok(());
+    };
+    let Some(current) = switch_facts(candidate, earlier, &later.descriptor).transpose()? else {
+        return Ok(());
+    };
+    if are_same_facts(&switch.facts, &current) {
+        return Ok(());
+    }
+    Err(describe_first_difference(&switch.facts, &current))
+}
+
 pub(super) fn are_same_facts(one: &[Fact], other: &[Fact]) -> bool {
     one.iter()
         .map(|fact| &fact.exact)
@@ -220,25 +254,8 @@ impl Comparison<'_> {
         if are_same_facts(&step.facts, &current) {
             return Ok(());
         }
-
-        let matching_count = step
-            .facts
-            .iter()
-            .zip(&current)
-            .take_while(|(recorded, current)| recorded.exact == current.exact)
-            .count();
-        let recorded = step.facts.get(matching_count);
-        let current = current.get(matching_count);
-
-        // Texts are truncated, so two large values can look the same. Show their exact forms too in
-        // that case.
-        let is_ambiguous = recorded.map(|fact| &fact.text) == current.map(|fact| &fact.text);
-        let recorded = describe_fact(recorded, is_ambiguous);
-        let current = describe_fact(current, is_ambiguous);
-        Err(format!(
-            "At {}:\n  recorded: {recorded}\n  current:  {current}",
-            step.title()
-        ))
+        let difference = describe_first_difference(&step.facts, &current);
+        Err(format!("At {}:\n{difference}", step.title()))
     }
 
     /// Describes the first difference between two states. Both are upgraded first, because only the
@@ -260,7 +277,7 @@ impl Comparison<'_> {
     fn upgrade_and_snapshot(&self, mut replica: Replica) -> Result<Snapshot, String> {
         if self.recording.descriptor.version() != self.current.version() {
             let context = self.recording.upgrade_context(self.current.version());
-            catch_panic(|| replica.upgrade(self.current, &context))??;
+            catch_panic(|| replica.upgrade(self.current, context))??;
         }
         take_snapshot(&replica)
     }
@@ -298,6 +315,23 @@ impl Comparison<'_> {
     }
 }
 
+fn describe_first_difference(recorded: &[Fact], current: &[Fact]) -> String {
+    let matching_count = recorded
+        .iter()
+        .zip(current)
+        .take_while(|(recorded, current)| recorded.exact == current.exact)
+        .count();
+    let recorded = recorded.get(matching_count);
+    let current = current.get(matching_count);
+
+    // Texts are truncated, so two large values can look the same. Show their exact forms too in
+    // that case.
+    let is_ambiguous = recorded.map(|fact| &fact.text) == current.map(|fact| &fact.text);
+    let recorded = describe_fact(recorded, is_ambiguous);
+    let current = describe_fact(current, is_ambiguous);
+    format!("  recorded: {recorded}\n  current:  {current}")
+}
+
 /// Formats a fact for an error message. `with_bytes` adds the exact form of a reply or event.
 fn describe_fact(fact: Option<&Fact>, with_bytes: bool) -> String {
     let Some(Fact { exact, text }) = fact else {
@@ -306,6 +340,7 @@ fn describe_fact(fact: Option<&Fact>, with_bytes: bool) -> String {
     match exact.split(' ').collect::<Vec<_>>()[..] {
         ["set", id, at] => format!("sets timer {id} to {at}"),
         ["cancel", id] => format!("cancels timer {id}"),
+        ["result", fingerprint] => format!("leaves a state with the fingerprint {fingerprint}"),
         _ if with_bytes => format!("{exact} ({text})"),
         ["message", client, _] => format!("message to client {client}: {text}"),
         ["panic"] => text.clone(),

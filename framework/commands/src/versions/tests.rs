@@ -32,6 +32,10 @@ const FOR_OPERATORS: u8 = 8;
 const FOR_OTHER_KEYS: u8 = 9;
 /// A different reply, but only while a timer is overdue.
 const WHEN_OVERDUE: u8 = 10;
+/// `upgraded` sets a timer at the switch to version 2.
+const TIMER_AT_SWITCH: u8 = 11;
+/// `upgraded` changes the state at every switch.
+const STATE_AT_ANY_SWITCH: u8 = 12;
 
 /// Leases that notify their holders on expiry.
 #[derive(Default, Serialize, Deserialize)]
@@ -89,6 +93,13 @@ impl<const VERSION: u32, const CHANGE: u8> Service for Leases<VERSION, CHANGE> {
 
     fn session_closed(&mut self, _: ClientId, _: SessionEnd, _: &mut Context<'_, u8>) {
         self.ended += if CHANGE == STATE { 2 } else { 1 };
+    }
+
+    fn upgraded(&mut self, from: u32, context: &mut Context<'_, u8>) {
+        if CHANGE == TIMER_AT_SWITCH && from < 2 && context.version() >= 2 {
+            context.set_timer(1000, context.now()).unwrap();
+        }
+        self.ended += u32::from(CHANGE == STATE_AT_ANY_SWITCH);
     }
 }
 
@@ -285,6 +296,37 @@ fn a_higher_version_needs_the_old_behaviour_and_a_file_of_its_own() {
         &["while `context.version()` is 1", "delete ", "1.txt"],
     );
     assert_fails(directory.check::<_, First>(), &["2.txt"]);
+}
+
+#[test]
+fn a_later_build_must_repeat_a_recorded_switch_until_its_start_is_deleted() {
+    let directory = Directory::with::<_, First>();
+    assert_eq!(directory.add::<_, Leases<2, TIMER_AT_SWITCH>>(), Ok(()));
+    let text = fs::read_to_string(recording_path(&directory.0, 2)).unwrap();
+    assert!(text.contains("\nupgrade 1\n  set 1000 "), "{text}");
+    assert_eq!(text.parse::<Recording>().unwrap().to_string(), text);
+    assert_fails(
+        directory.check::<_, Leases<2, NOTHING>>(),
+        &["from version 1 to version 2", "--force"],
+    );
+
+    assert_eq!(directory.add::<_, Leases<3, TIMER_AT_SWITCH>>(), Ok(()));
+    assert_fails(
+        directory.add::<_, Leases<3, NOTHING>>(),
+        &["2.txt", "recorded: sets timer 1000", "delete ", "1.txt"],
+    );
+    fs::remove_file(recording_path(&directory.0, 1)).unwrap();
+    assert_eq!(directory.check::<_, Leases<3, NOTHING>>(), Ok(()));
+}
+
+#[test]
+fn a_new_upgraded_must_leave_earlier_switches_alone() {
+    let directory = Directory::with::<_, First>();
+    assert_eq!(directory.add::<_, Leases<2, NOTHING>>(), Ok(()));
+    assert_fails(
+        directory.add::<_, Leases<3, STATE_AT_ANY_SWITCH>>(),
+        &["from version 1 to version 2", "current:  leaves a state"],
+    );
 }
 
 #[test]

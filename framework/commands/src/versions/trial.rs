@@ -4,10 +4,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use history::subject::{Subject, Value, shorten};
 use hovercraft_core::StateMachine;
-use hovercraft_core::service::{Descriptor, Fit, Machine, Reply, Versions};
+use hovercraft_core::service::{Descriptor, Fit, Machine, Reply, Timers, Versions};
 use rand::rngs::SmallRng;
 
-use super::recording::{Fact, Step, fingerprint, format_time};
+use super::recording::{Fact, Recording, Step, fingerprint, format_time};
 use crate::output::to_hex;
 use crate::replica::{Call, Replica, Snapshot};
 
@@ -126,6 +126,39 @@ impl<'a> Trial<'a> {
         if matches!(step.call, Call::Read(_) | Call::Write(_)) {
             facts.push(self.reply_fact(&reply));
         }
+        facts.extend(self.effect_facts(replica, &timers_before));
+        facts
+    }
+
+    /// Switches from the end of an `earlier` history to the active version, and returns the events,
+    /// the timer changes and a fingerprint of the state.
+    pub(super) fn switch_from(&self, earlier: &'a Recording) -> Result<Vec<Fact>, String> {
+        let last_part = earlier.parts.last().expect("a recording has a part");
+        let before = Self {
+            active: &earlier.descriptor,
+            ..*self
+        };
+        let mut replica = before.restore(&last_part.snapshot)?;
+        let context = earlier.upgrade_context(self.active.version());
+        catch_panic(|| replica.upgrade(self.active, context))??;
+
+        let mut facts = self.effect_facts(&replica, &last_part.snapshot.timers);
+        // A `StateMachine` may change its snapshots without a new version.
+        if self.active.is_typed() {
+            let mut state = take_snapshot(&replica)?.state;
+            // A `HashMap` serializes in arbitrary order.
+            state.sort_unstable();
+            facts.push(Fact {
+                exact: format!("result {}", fingerprint(&state)),
+                text: String::new(),
+            });
+        }
+        Ok(facts)
+    }
+
+    /// Describes the events and timer changes of the replica's last call.
+    fn effect_facts(&self, replica: &Replica, timers_before: &Timers) -> Vec<Fact> {
+        let mut facts = Vec::new();
         for (client, message) in replica.effects().messages.iter() {
             facts.push(Fact {
                 exact: format!("message {} {}", client.0, fingerprint(message)),

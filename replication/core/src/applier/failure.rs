@@ -24,7 +24,7 @@ pub struct ApplyPanic {
     pub body_start: Box<[u8]>,
     /// The panic message.
     pub message: Box<str>,
-    /// Whether a migration to a new version failed. Such an entry can't be skipped.
+    /// Whether the switch to a new version failed. Such an entry can't be skipped.
     pub is_upgrade: bool,
 }
 

@@ -546,13 +546,13 @@ impl Replicated {
             // No version is active yet, so there is nothing to migrate.
             0 => catch(|| self.service.set_active_version(to)),
             from if from < to.version() => {
-                let context =
-                    self.context(self.last_number() + 1, self.sessions.time(), Caller::NONE);
+                let query_context = self
+                    .context(self.last_number() + 1, self.sessions.time(), Caller::NONE)
+                    .with_version(to.version());
                 self.numbering.consume_token();
-                catch(|| {
-                    self.service
-                        .upgrade(to, &context.with_version(to.version()))
-                })?
+
+                let mut context = Context::new(query_context, &mut self.effects);
+                catch(|| self.service.upgrade(to, &mut context))?
             }
             _ => Ok(()),
         }
@@ -1092,6 +1092,46 @@ mod tests {
         let mut state = with_seats([UNLUCKY]);
         found_cluster(&mut state);
         assert_eq!(state.replies_hash, 0);
+    }
+
+    /// Sets the timer `from` at a switch. Version 4 panics instead.
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Growing;
+
+    impl Service for Growing {
+        unit_requests!();
+
+        const VERSION: u32 = 4;
+
+        fn upgraded(&mut self, from: u32, context: &mut Context<'_>) {
+            assert!(context.version() < 4, "no fourth version");
+            assert!(!context.cancel_timer(from.into()), "called twice");
+            context.set_timer(from.into(), DUE).unwrap();
+        }
+    }
+
+    #[test]
+    fn only_a_higher_version_calls_upgraded_and_a_panic_there_is_a_failed_upgrade() {
+        let service = Growing.into_state_machine().into();
+        let mut state = Replicated::new(service, Settings::default(), Format::FIRST);
+        let own = Arc::clone(state.service.versions("growing").unwrap().own());
+        let mut activate = |version, format| {
+            let settings = Settings {
+                service: Arc::new(own.with_version(version).with_format(format)),
+                ..Settings::default()
+            };
+            state
+                .change_settings(settings)
+                .map(|()| Vec::from_iter(state.timers().iter().map(|(_, id)| id)))
+                .map_err(|panic| panic.cause)
+        };
+
+        let later_format = Format::new(2).unwrap();
+        assert_eq!(activate(2, Format::FIRST), Ok(vec![]));
+        assert_eq!(activate(2, later_format), Ok(vec![]));
+        assert_eq!(activate(3, later_format), Ok(vec![2]));
+        assert_eq!(activate(3, later_format), Ok(vec![2]));
+        assert_eq!(activate(4, later_format), Err(Cause::Upgrade));
     }
 
     #[test]

@@ -63,6 +63,7 @@ enum ActiveVersion {
 /// The differences between this binary's schemas and those of an older, compatible version.
 #[derive(Debug, Default)]
 struct OlderVersion {
+    number: u32,
     requests: Mapping,
     state: Mapping,
     tables: Arc<table::ActiveLayouts>,
@@ -154,13 +155,14 @@ impl<S: Service> Typed<S> {
         &mut self,
         mut previous: Box<dyn Machine>,
         name: &str,
-        context: &QueryContext,
+        context: &mut Context<'_>,
     ) -> Result<(), String> {
         let migration = S::migration()
             .ok_or("`migration` returned `None` after previously returning `Some`")?;
         let versions = previous.versions(name)?;
 
         // The previous service may itself be newer than the active version.
+        let earlier_events = context.effects().messages.len();
         previous.upgrade(versions.own(), context)?;
         let _layouts = self.active_version.enter_layouts();
         (self.service, self.idempotency_keys) = migration.run(previous, context);
@@ -171,11 +173,18 @@ impl<S: Service> Typed<S> {
             .schemas()
             .expect("the previous service is typed");
         let new = Schemas::of::<S>()?;
-        let is_extended = |old, new| {
-            compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none())
+        let is_extended = |old, new, rules| {
+            compare(old, new, rules).is_ok_and(|mapping| mapping.removed().is_none())
         };
-        if !is_extended(old.request(), new.request()) || !is_extended(old.reply(), new.reply()) {
+        if !is_extended(old.request(), new.request(), Rules::Message)
+            || !is_extended(old.reply(), new.reply(), Rules::Message)
+        {
             self.idempotency_keys.drop_replies(LOST_IN_UPGRADE);
+        }
+        // What the previous service has just sent would go to clients of the new version, which
+        // might misread it.
+        if !is_extended(old.event(), new.event(), Rules::Event) {
+            context.truncate_events(earlier_events);
         }
         Ok(())
     }
@@ -211,7 +220,10 @@ impl ActiveVersion {
 impl OlderVersion {
     fn of<S: Service>(version: &Descriptor) -> Self {
         let Some(old) = version.schemas() else {
-            return Self::default();
+            return Self {
+                number: version.version(),
+                ..Self::default()
+            };
         };
 
         let (new, tables) = Schemas::with_tables::<S>().expect(COMPATIBILITY_CHECKED);
@@ -221,6 +233,7 @@ impl OlderVersion {
 
         let layouts = table::ActiveLayouts::new([old.state(), new.state()], &state, &tables);
         Self {
+            number: version.version(),
             tables: Arc::new(layouts),
             requests,
             state,
@@ -508,12 +521,19 @@ impl<S: Service> StateMachine for Typed<S> {
         self.restrict_workers();
     }
 
-    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
+    fn upgrade(&mut self, to: &Descriptor, context: &mut Context<'_>) -> Result<(), BoxError> {
         if let ActiveVersion::Previous(previous) = &mut self.active_version
             && to.version() <= previous.version()
         {
             return Ok(previous.upgrade(to, context)?);
         }
+
+        let from = match &self.active_version {
+            ActiveVersion::Previous(previous) => Some(previous.version()),
+            ActiveVersion::Older(older) => Some(older.number),
+            // A migration is about to convert this state, which already has our version.
+            ActiveVersion::Unset | ActiveVersion::Own => None,
+        };
 
         match std::mem::replace(&mut self.active_version, Self::compare_with(to)) {
             ActiveVersion::Previous(previous) => self.migrate(previous, to.name(), context)?,
@@ -537,8 +557,15 @@ impl<S: Service> StateMachine for Typed<S> {
             }
             ActiveVersion::Unset | ActiveVersion::Own | ActiveVersion::Older(_) => {}
         }
-
         self.restrict_workers();
+
+        if let Some(from) = from {
+            let _layouts = self.active_version.enter_layouts();
+            // If a migration follows, the entry activates a later version than `to`.
+            let call = context.with_version(to.version());
+            self.service
+                .upgraded(from, &mut context.with_call(call).with_events());
+        }
         Ok(())
     }
 }

@@ -428,7 +428,7 @@ impl QueryContext {
     }
 }
 
-/// The context of a write, timer or session callback, which is identical on every node.
+/// The context of a write, timer or other callback, which is identical on every node.
 ///
 /// It dereferences to a [`QueryContext`], and adds timers, events and transactions. `E` is the
 /// [event type](super::Service::Event).
@@ -591,6 +591,11 @@ impl<'a, E> Context<'a, E> {
 
     pub(super) const fn timers_mut(&mut self) -> &mut Timers {
         &mut self.effects.timers
+    }
+
+    /// Drops the events that were sent after the first `len`.
+    pub(super) fn truncate_events(&mut self, len: usize) {
+        self.effects.messages.truncate(len);
     }
 
     /// Schedules timer `id` for the log time `at`, or reschedules it if it is already pending.

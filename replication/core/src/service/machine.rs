@@ -34,8 +34,8 @@ pub trait Machine: Any + Send {
 
     /// Upgrades the state to the newer version `to`, which must have passed [`Versions::check`].
     ///
-    /// See [`StateMachine::upgrade`]. `to` must have passed [`Versions::check`].
-    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String>;
+    /// See [`StateMachine::upgrade`].
+    fn upgrade(&mut self, to: &Descriptor, context: &mut Context<'_>) -> Result<(), String>;
 
     /// Returns [`StateMachine::classify`] as a function of the active version and the request.
     fn classifier(&self) -> fn(u32, &[u8]) -> Class;
@@ -155,7 +155,7 @@ impl<M: StateMachine> Machine for Adapter<M> {
         self.0.set_active_version(active);
     }
 
-    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+    fn upgrade(&mut self, to: &Descriptor, context: &mut Context<'_>) -> Result<(), String> {
         self.0
             .upgrade(to, context)
             .map_err(|error| error.to_string())

@@ -348,12 +348,14 @@ pub trait StateMachine: Send + 'static {
     /// Upgrades the state to the newer version `to`.
     ///
     /// Every node calls this at the log entry that activates the version, so it must be
-    /// deterministic. `context` carries that entry's time, and a token and seed of its own.
+    /// deterministic. `context` carries that entry's time, and a token and seed of its own, and can
+    /// set timers and send events. `to` may be lower than [`VERSION`](Self::VERSION), and this must
+    /// then have the same effect as in the binary of that version.
     ///
     /// # Errors
     /// An error is treated like a panic: no node executes anything after that entry until it runs a
     /// fixed binary.
-    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
+    fn upgrade(&mut self, to: &Descriptor, context: &mut Context<'_>) -> Result<(), BoxError> {
         let _ = (to, context);
         Ok(())
     }

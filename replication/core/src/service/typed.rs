@@ -268,6 +268,46 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         None
     }
 
+    /// Called when the cluster switches from version `from` to
+    /// [`context.version()`](QueryContext::version).
+    ///
+    /// Every node calls this once, in the log entry of the switch, after it has reset the new
+    /// fields or run the [migration](Self::migration). Like a [timer](Self::timer), it may change
+    /// the state, set timers and send events. Requests wait meanwhile, so leave long work to a
+    /// timer. A cluster that is founded at this version has no switch, and never calls it.
+    ///
+    /// Compare both versions, because a cluster may skip one, and because a later build has to
+    /// repeat what this one did if it executes the same entry:
+    ///
+    /// ```
+    /// # use hovercraft_core::service::{Class, Context, QueryContext, Service};
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Orders;
+    /// # const BACKFILL: u64 = 0;
+    /// # impl Service for Orders {
+    /// #     type Request = (); type Reply = (); type Event = ();
+    /// #     const VERSION: u32 = 2;
+    /// #     fn classify(_: &()) -> Class { Class::Write }
+    /// #     fn apply(&mut self, _: (), _: &mut Context) {}
+    /// #     fn query(&self, _: (), _: &QueryContext) {}
+    /// fn upgraded(&mut self, from: u32, context: &mut Context<'_>) {
+    ///     if from < 2 && context.version() >= 2 {
+    ///         context.set_timer(BACKFILL, context.now()).expect("there is no other timer");
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// After a migration, `from` is the version of the service that it converts. If the cluster ran
+    /// an even earlier one, that service's own `upgraded` is called first. Each partition of a
+    /// [`ParallelService`](super::ParallelService) gets its own call, with its own timers.
+    ///
+    /// # Panics
+    /// The entry can't be skipped, so the cluster halts until you deploy a fix.
+    fn upgraded(&mut self, from: u32, context: &mut Context<'_, Self::Event>) {
+        let _ = (from, context);
+    }
+
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None

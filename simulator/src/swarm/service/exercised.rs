@@ -47,6 +47,7 @@ impl Exercised {
             } in log.calls.values().chain(log.reads.values().flatten())
             {
                 let callback = match &call.action {
+                    Action::Upgrade => continue,
                     Action::Timer(_) => TIMER,
                     Action::SessionOpened(_) => SESSION_OPENED,
                     Action::SessionClosed(_, SessionEnd::Expired) => SESSION_EXPIRED,

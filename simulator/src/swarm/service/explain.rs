@@ -143,8 +143,8 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             _ = write!(
                 what,
                 "{by} cannot migrate its state from version {old} to version {new}: {error}\n  \
-                 Every node would stop there. The migration must accept every state of version \
-                 {old}."
+                 Every node would stop there. The migration and `upgraded` must accept every state \
+                 of version {old}."
             );
             Violation::UpgradeUnsafe { what }
         }
@@ -155,9 +155,9 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             _ = write!(
                 what,
                 "{one} and {other} have different states right after the change to version \
-                 {new}{}\n  A migration and the defaults of new fields must be deterministic, \
-                 like `apply`. The usual causes are the order of a HashMap or HashSet, random \
-                 numbers, a clock, and global variables.",
+                 {new}{}\n  A migration, `upgraded` and the defaults of new fields must be \
+                 deterministic, like `apply`. The usual causes are the order of a HashMap or \
+                 HashSet, random numbers, a clock, and global variables.",
                 difference_text(find_difference(plan.formatters(new).state, known, found).as_ref())
             );
             Violation::UpgradeUnsafe { what }

@@ -103,6 +103,11 @@ impl Observed {
             result: answer,
             messages: context.effects().messages[earlier_events..].to_vec(),
         };
+        self.record(call, done, context);
+    }
+
+    fn record(&mut self, call: Call, done: CallOutput, context: &Context<'_>) {
+        let Some(log) = &self.log else { return };
 
         let state = || state_of(&*self.machine, context.effects(), context.version());
         let is_first = lock(log).record_call(&mut self.progress, &call, &done, state);
@@ -192,13 +197,26 @@ impl Machine for Observed {
         self.machine.set_active_version(active);
     }
 
-    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+    fn upgrade(&mut self, to: &Descriptor, context: &mut Context<'_>) -> Result<(), String> {
+        let earlier_events = context.effects().messages.len();
         let migrated = migrate(&mut *self.machine, to, context);
         if let Some(log) = &self.log {
             let state = migrated.clone().and_then(|()| snapshot_of(&*self.machine));
             lock(log).record_migration(&self.progress, context, state);
         }
-        migrated
+        migrated?;
+
+        let call = Call {
+            action: Action::Upgrade,
+            context: **context,
+            reply_max: 0,
+        };
+        let done = CallOutput {
+            result: CallResult::None,
+            messages: context.effects().messages[earlier_events..].to_vec(),
+        };
+        self.record(call, done, context);
+        Ok(())
     }
 
     fn classifier(&self) -> fn(u32, &[u8]) -> Class {
@@ -425,7 +443,7 @@ pub(super) fn restore(machine: &mut dyn Machine, from: &mut dyn Read) -> Result<
 pub(super) fn migrate(
     machine: &mut dyn Machine,
     to: &Descriptor,
-    context: &QueryContext,
+    context: &mut Context<'_>,
 ) -> Result<(), String> {
     panics::catch(|| machine.upgrade(to, context))?
 }

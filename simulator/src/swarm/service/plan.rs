@@ -353,6 +353,7 @@ impl Formatters {
                 }
             }
             Action::Timer(id) => format!("timer {id}"),
+            Action::Upgrade => format!("switch to version {}", call.context.version()),
             Action::SessionOpened(client) => format!("session of {client} opened"),
             Action::SessionClosed(client, reason) => {
                 format!("session of {client} closed: {reason:?}")

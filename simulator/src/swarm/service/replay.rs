@@ -83,6 +83,10 @@ impl<'a> ServiceCopy<'a> {
         if let Action::Timer(id) = call.action {
             self.effects.timers.cancel(id);
         }
+        // `advance` leaves the events of the switch for its call, which a shortened log may omit.
+        if call.action != Action::Upgrade {
+            self.effects.messages.clear();
+        }
 
         let context = &mut Context::new(call.context, &mut self.effects);
         let answer = call.action.execute(&mut *self.machine, context, &mut reply);
@@ -129,7 +133,7 @@ impl<'a> ServiceCopy<'a> {
         let migrated = migrate(
             &mut *self.machine,
             self.plan.build(Age::New).versions().own(),
-            &context,
+            &mut Context::new(context, &mut self.effects),
         );
         let found = migrated.and_then(|()| snapshot_of(&*self.machine));
         let found = found.map_err(|error| Finding::MigrationFailed {

@@ -139,7 +139,7 @@ impl<'a> Trial<'a> {
             }
 
             let client = match call.action {
-                Action::Timer(_) => None,
+                Action::Timer(_) | Action::Upgrade => None,
                 Action::SessionOpened(client) | Action::SessionClosed(client, _) => Some(client),
                 Action::Write(_) | Action::Read(_) => recorded.client(),
             };

@@ -90,6 +90,9 @@ bank!(
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
         self.accounts.migrate(context);
     },
+    fn upgraded(&mut self, _: u32, context: &mut Context<'_>) {
+        self.accounts.migrate(context);
+    },
     fn migration() -> Option<Migration<Self>> {
         Some(Migration::new(first, |old| Self {
             accounts: MigratingTable::new(old.accounts),

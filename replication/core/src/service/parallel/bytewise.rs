@@ -196,10 +196,9 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         }
     }
 
-    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
+    fn upgrade(&mut self, to: &Descriptor, context: &mut Context<'_>) -> Result<(), BoxError> {
         for number in 0..M::PARTITIONS as u64 {
-            let (state, _) = self.parts.partition_mut(number).split_mut();
-            state.upgrade(to, &context.for_partition(number))?;
+            self.run_callback(number, context, |state, context| state.upgrade(to, context))?;
         }
         Ok(())
     }

@@ -180,9 +180,19 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     ) {
         let set = Kind::session_needs(client, end).for_callback(Kind::COUNT);
         for number in set.iter() {
-            let call = context.for_partition(number);
-            self.with_partition_mut(number, &mut context.with_call(call), &callback);
+            self.run_callback(number, context, &callback);
         }
+    }
+
+    /// Runs one partition's share of a callback, with a seed of its own.
+    fn run_callback<E, R>(
+        &mut self,
+        number: u64,
+        context: &mut Context<'_, E>,
+        callback: impl FnOnce(&mut S, &mut Context<'_, E>) -> R,
+    ) -> R {
+        let call = context.for_partition(number);
+        self.with_partition_mut(number, &mut context.with_call(call), callback)
     }
 
     /// Runs `call` with mutable access to one partition and its timers.

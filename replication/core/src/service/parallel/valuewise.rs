@@ -178,6 +178,14 @@ impl<S: ParallelService> Service for Parallel<S> {
         S::partition_migration()
     }
 
+    fn upgraded(&mut self, from: u32, context: &mut Context<'_, S::Event>) {
+        for number in 0..S::PARTITIONS as u64 {
+            self.run_callback(number, context, |state, context| {
+                state.upgraded(from, context)
+            });
+        }
+    }
+
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         Some(self)
     }

@@ -48,10 +48,10 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     /// Converts up to 128 rows if a step is due, and schedules the next step with
     /// [`MIGRATION_TIMER`].
     ///
-    /// Call this from [`apply`](crate::Service::apply) to start the migration, and from
+    /// Call this from [`upgraded`](crate::Service::upgraded) to start the migration, and from
     /// [`timer`](crate::Service::timer) to continue it. It is a no-op while that timer is pending
-    /// and once the migration is complete. All tables share the timer, so they migrate one at a
-    /// time.
+    /// and once the migration is complete, so any write may call it too. All tables share the
+    /// timer, so they migrate one at a time.
     pub fn migrate<E>(&mut self, context: &mut Context<'_, E>) {
         if self.is_complete() || context.effects().timers.get(MIGRATION_TIMER).is_some() {
             return;
@@ -59,7 +59,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
 
         self.convert_batch();
         if !self.is_complete() {
-            // If we're out of timers, each write runs a step instead.
+            // If we're out of timers, the next one to fire calls us again.
             _ = context.set_any_timer(MIGRATION_TIMER, context.now() + STEP_PAUSE);
         }
     }

@@ -292,6 +292,10 @@ impl Schemas {
         &self.messages[1]
     }
 
+    pub(in crate::service) fn event(&self) -> &Schema {
+        &self.messages[2]
+    }
+
     pub(in crate::service) fn state(&self) -> &Schema {
         &self.state
     }

@@ -8,6 +8,8 @@ mod descriptor;
 mod migration;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod upgraded_tests;
 mod versions;
 
 pub use client_hello::{ClientHello, Fit};

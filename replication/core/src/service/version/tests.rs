@@ -301,7 +301,10 @@ fn new_fields_have_their_defaults_after_the_change_wherever_a_replica_began() {
 
     for machine in [&mut early, &mut late] {
         machine
-            .upgrade(&descriptor::<V2>(), &QueryContext::at(1))
+            .upgrade(
+                &descriptor::<V2>(),
+                &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+            )
             .unwrap();
         assert!(!apply(machine, encode(&Request2::Bump(1))).refused());
         assert_eq!(snapshot(&**machine), [0, 6, 1]);
@@ -316,7 +319,10 @@ fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys
     assert_eq!((machine.classifier())(1, &[0]), Class::Read);
 
     machine
-        .upgrade(&descriptor::<V3>(), &QueryContext::at(1))
+        .upgrade(
+            &descriptor::<V3>(),
+            &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        )
         .unwrap();
     // The same bytes are `Append` now.
     for repetition in [keyed, with_key(&encode(&Request3::Add(b'!')), "k")] {
@@ -353,7 +359,10 @@ fn workers_get_no_request_that_the_active_version_does_not_know() {
     );
 
     machine
-        .upgrade(&descriptor::<Parallel<V2>>(), &QueryContext::at(1))
+        .upgrade(
+            &descriptor::<Parallel<V2>>(),
+            &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        )
         .unwrap();
     assert!(
         machine

@@ -173,7 +173,12 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
     put(&mut running, 2);
     put(&mut running, 3);
     let size = table::<v2::Entry>(&running).size();
-    running.upgrade(&second, &QueryContext::at(1)).unwrap();
+    running
+        .upgrade(
+            &second,
+            &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        )
+        .unwrap();
     assert_eq!(table::<v2::Entry>(&running).size(), size);
     put(&mut running, 2);
 
@@ -209,7 +214,10 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
         assert_eq!((view.delete(&3), view.len()), (rows.get(&3), 2));
         if version.version() == 2 {
             running
-                .upgrade(&descriptor::<v3::Entry>(), &QueryContext::at(1))
+                .upgrade(
+                    &descriptor::<v3::Entry>(),
+                    &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+                )
                 .unwrap();
         }
     }
@@ -227,7 +235,10 @@ fn a_row_that_the_active_version_cannot_decode_is_reported_until_it_can() {
     assert_eq!(premature(&running).as_deref(), Some(expected));
 
     running
-        .upgrade(&descriptor::<v2::Entry>(), &QueryContext::at(1))
+        .upgrade(
+            &descriptor::<v2::Entry>(),
+            &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        )
         .unwrap();
     assert_eq!(
         (premature(&running), table(&running).get(&9)),
@@ -269,8 +280,17 @@ fn a_later_build_makes_a_change_as_its_own_build_did() {
     let mut own = build::<w2::Entry>(&first);
     let mut later = build::<w3::Entry>(&first);
 
-    own.upgrade(&second, &QueryContext::at(1)).unwrap();
-    later.upgrade(&second, &QueryContext::at(1)).unwrap();
+    own.upgrade(
+        &second,
+        &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+    )
+    .unwrap();
+    later
+        .upgrade(
+            &second,
+            &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        )
+        .unwrap();
     assert_eq!(own.tables(true), later.tables(true));
 }
 
@@ -355,7 +375,12 @@ fn stored_rows_show_the_defaults_that_no_synthetic_one_does() {
     assert!(refusal(build::<varying::Entry>(&first)).contains("changes each time it is read"));
 
     let mut running = restarted::<priced::Entry>(&old, &first);
-    running.upgrade(&second, &QueryContext::at(1)).unwrap();
+    running
+        .upgrade(
+            &second,
+            &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        )
+        .unwrap();
     assert_eq!(
         table(&restarted::<changed::Entry>(&running, &second)).get(&1),
         Some(changed::Entry::of(1))

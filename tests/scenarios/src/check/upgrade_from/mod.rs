@@ -3,6 +3,7 @@
 //! Correct pairs of builds must pass. Each typical bug must be found within a few runs, with advice
 //! on how to fix it.
 
+mod callback;
 mod programs;
 
 use std::panic::catch_unwind;

@@ -252,7 +252,11 @@ fn a_new_build_hashes_only_the_tables_of_the_active_version() {
     assert_eq!(search(&new), (hash_of_full_walk(&old), 0));
 
     let own = descriptor(&new.service);
-    new.upgrade(&own, &QueryContext::at(1)).unwrap();
+    new.upgrade(
+        &own,
+        &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+    )
+    .unwrap();
     new.service.0.added.1 = rows(4);
     assert_eq!(search(&new), (hash_of_full_walk(&new.service), 0));
 }
