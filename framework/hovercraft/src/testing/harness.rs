@@ -242,6 +242,31 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.get_mut().restart();
     }
 
+    /// Restarts with the next version of the service, which `new` creates, and switches to it.
+    ///
+    /// As in a cluster, this resets new fields or runs the [migration](Service::migration), and
+    /// then calls [`upgraded`](Service::upgraded). Sessions stay open. Use the simulator to test
+    /// the time before the switch, in which both builds run.
+    ///
+    /// This consumes the harness, so lend it to the old version's client, as in
+    /// `CounterClient::from(&mut harness)`.
+    ///
+    /// # Panics
+    /// Panics if the new build is incompatible with the old one, or if the switch fails.
+    pub fn upgrade<New: Testable<NewKind>, NewKind>(
+        mut self,
+        new: impl Fn() -> New + 'static,
+    ) -> Harness<New, NewKind> {
+        self.replica
+            .get_mut()
+            .upgrade(Box::new(move || new().into_state_machine().into()));
+        Harness {
+            replica: self.replica,
+            session: self.session,
+            service: PhantomData,
+        }
+    }
+
     /// Fires the due timers and returns a backup of the current state.
     ///
     /// # Panics
@@ -255,7 +280,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every
     /// session ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now)
     /// is the backup's time plus the wall-clock time that has passed since, so deadlines that have
-    /// passed stay passed. Neither the wall clock nor tokens go back.
+    /// passed stay passed. Neither the wall clock nor tokens go back. A backup from before an
+    /// [`upgrade`](Self::upgrade) is upgraded again.
     pub fn restore(&mut self, backup: &Backup) {
         self.replica.get_mut().restore(backup);
     }

@@ -15,8 +15,8 @@ use hovercraft_core::client::{CallError, CallErrorKind, Executed, SubmitError};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::log::settings::MESSAGE_LEN_MAX;
 use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
-use hovercraft_core::service::Machine;
 use hovercraft_core::service::audit::{self, Mistake};
+use hovercraft_core::service::{Descriptor, Machine};
 use hovercraft_core::{
     Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime,
 };
@@ -88,12 +88,8 @@ pub(super) struct Replica {
 impl Replica {
     pub(super) fn new(new_service: Box<dyn Fn() -> Box<dyn Machine>>) -> Self {
         let service = new_service();
-        let versions = service
-            .versions("test")
-            .unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
-
         let mut settings = Settings {
-            service: Arc::clone(versions.own()),
+            service: own_version(&*service),
             ..Settings::default()
         };
         // Real clients would keep their sessions alive.
@@ -333,6 +329,22 @@ impl Replica {
         let backed_up_on = self.applier.apply_report().clock.at(self.now());
         let began = self.now() + wall_clock.since(backed_up_on);
         self.start_timeline(self.applier.settings().clone(), began, wall_clock);
+        self.switch_version();
+    }
+
+    /// Restarts with another build, and switches to its version.
+    pub(super) fn upgrade(&mut self, new_service: Box<dyn Fn() -> Box<dyn Machine>>) {
+        self.new_service = new_service;
+        self.restart();
+        self.switch_version();
+    }
+
+    /// Activates the build's version if an older one is active, as a leader would.
+    fn switch_version(&mut self) {
+        let own = own_version(self.service());
+        if self.applier.settings().service_version() < own.version() {
+            self.change_settings(|settings| settings.service = own);
+        }
     }
 
     fn load_snapshot(&mut self, mut snapshot: &[u8]) {
@@ -513,6 +525,13 @@ impl Received {
         }
         Err(error)
     }
+}
+
+fn own_version(service: &dyn Machine) -> Arc<Descriptor> {
+    let versions = service
+        .versions("test")
+        .unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
+    Arc::clone(versions.own())
 }
 
 fn new_applier(service: Box<dyn Machine>) -> Applier {
