@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::client::CallError;
 use hovercraft_core::service::{
-    Bytewise, Interface, IntoStateMachine, MethodTable, Typed, Valuewise,
+    Bytewise, Interface, IntoStateMachine, Typed, Valuewise,
 };
 use hovercraft_core::{Instant, Service, SessionEnd, StateMachine, UnixTime};
 use hovercraft_runtime::client::{decode_reply, encode_idempotent};
@@ -22,9 +22,6 @@ pub trait Testable<Kind>: IntoStateMachine<Kind> + 'static {
 
     #[doc(hidden)]
     fn state_of(machine: &Self::Machine) -> &Self;
-
-    #[doc(hidden)]
-    fn describe_methods() -> MethodTable;
 }
 
 impl<S: Service> Testable<Valuewise> for S {
@@ -33,10 +30,6 @@ impl<S: Service> Testable<Valuewise> for S {
     fn state_of(machine: &Typed<Self>) -> &Self {
         &machine.service
     }
-
-    fn describe_methods() -> MethodTable {
-        MethodTable::of::<Self>()
-    }
 }
 
 impl<M: StateMachine> Testable<Bytewise> for M {
@@ -44,10 +37,6 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 
     fn state_of(machine: &Self) -> &Self {
         machine
-    }
-
-    fn describe_methods() -> MethodTable {
-        MethodTable::default()
     }
 }
 
@@ -90,7 +79,6 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     pub fn new(new: impl Fn() -> S + 'static) -> Self {
         let replica = Replica::new(
             Box::new(move || new().into_state_machine().into()),
-            S::describe_methods(),
         );
         Self {
             replica: LateTimers::new(replica),
@@ -258,6 +246,31 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.get_mut().restart();
     }
 
+    /// Restarts with the next version of the service, which `new` creates, and switches to it.
+    ///
+    /// As in a cluster, this resets new fields or runs the [migration](Service::migration), and
+    /// then calls [`upgraded`](Service::upgraded). Sessions stay open. Use the simulator to test
+    /// the time before the switch, in which both builds run.
+    ///
+    /// This consumes the harness, so lend it to the old version's client, as in
+    /// `CounterClient::from(&mut harness)`.
+    ///
+    /// # Panics
+    /// Panics if the new build is incompatible with the old one, or if the switch fails.
+    pub fn upgrade<New: Testable<NewKind>, NewKind>(
+        mut self,
+        new: impl Fn() -> New + 'static,
+    ) -> Harness<New, NewKind> {
+        self.replica
+            .get_mut()
+            .upgrade(Box::new(move || new().into_state_machine().into()));
+        Harness {
+            replica: self.replica,
+            session: self.session,
+            service: PhantomData,
+        }
+    }
+
     /// Fires the due timers and returns a backup of the current state.
     ///
     /// # Panics
@@ -271,7 +284,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every
     /// session ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now)
     /// is the backup's time plus the wall-clock time that has passed since, so deadlines that have
-    /// passed stay passed. Neither the wall clock nor tokens go back.
+    /// passed stay passed. Neither the wall clock nor tokens go back. A backup from before an
+    /// [`upgrade`](Self::upgrade) is upgraded again.
     pub fn restore(&mut self, backup: &Backup) {
         self.replica.get_mut().restore(backup);
     }

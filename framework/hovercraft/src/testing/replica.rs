@@ -16,7 +16,7 @@ use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::log::settings::MESSAGE_LEN_MAX;
 use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
 use hovercraft_core::service::audit::{self, Mistake};
-use hovercraft_core::service::{Machine, MethodTable};
+use hovercraft_core::service::{Descriptor, Machine};
 use hovercraft_core::{
     Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime,
 };
@@ -75,7 +75,6 @@ struct Received {
 
 pub(super) struct Replica {
     new_service: Box<dyn Fn() -> Box<dyn Machine>>,
-    methods: MethodTable,
     applier: Applier,
     timelines_started: u32,
     /// The wall clock at log time 0.
@@ -89,15 +88,10 @@ pub(super) struct Replica {
 impl Replica {
     pub(super) fn new(
         new_service: Box<dyn Fn() -> Box<dyn Machine>>,
-        methods: MethodTable,
     ) -> Self {
         let service = new_service();
-        let versions = service
-            .versions("test")
-            .unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
-
         let mut settings = Settings {
-            service: Arc::clone(versions.own()),
+            service: own_version(&*service),
             ..Settings::default()
         };
         // Real clients would keep their sessions alive.
@@ -105,7 +99,6 @@ impl Replica {
 
         let mut replica = Self {
             new_service,
-            methods,
             applier: new_applier(service),
             timelines_started: 0,
             clock_zero: WALL_CLOCK_START,
@@ -338,6 +331,22 @@ impl Replica {
         let backed_up_on = self.applier.apply_report().clock.at(self.now());
         let began = self.now() + wall_clock.since(backed_up_on);
         self.start_timeline(self.applier.settings().clone(), began, wall_clock);
+        self.switch_version();
+    }
+
+    /// Restarts with another build, and switches to its version.
+    pub(super) fn upgrade(&mut self, new_service: Box<dyn Fn() -> Box<dyn Machine>>) {
+        self.new_service = new_service;
+        self.restart();
+        self.switch_version();
+    }
+
+    /// Activates the build's version if an older one is active, as a leader would.
+    fn switch_version(&mut self) {
+        let own = own_version(self.service());
+        if self.applier.settings().service_version() < own.version() {
+            self.change_settings(|settings| settings.service = own);
+        }
     }
 
     fn load_snapshot(&mut self, mut snapshot: &[u8]) {
@@ -422,10 +431,7 @@ impl Replica {
     /// or if it breaks a rule that the audit checks.
     fn execute(&mut self, entry: Entry, body: Bytes) -> Vec<Received> {
         let index = self.next_index();
-        let method = match entry.kind {
-            EntryKind::Request => self.methods.method_of(&body),
-            _ => None,
-        };
+        let request = (entry.kind == EntryKind::Request).then(|| body.clone());
         let committed = Committed {
             index,
             entry,
@@ -449,7 +455,9 @@ impl Replica {
             None => packets,
             Some(Mistake::KeyOrder(reason)) => panic!("{reason}"),
             Some(Mistake::NotUndone) => {
-                let name = method.map(|method| self.methods.names()[method].as_str());
+                let methods = self.service().methods();
+                let method = request.and_then(|request| methods.method_of(&request));
+                let name = method.map(|method| methods.names()[method].as_str());
                 let what = audit::describe_not_undone(name);
                 panic!("{what}. {}", audit::NOT_UNDONE_ADVICE)
             }
@@ -523,6 +531,13 @@ impl Received {
         }
         Err(error)
     }
+}
+
+fn own_version(service: &dyn Machine) -> Arc<Descriptor> {
+    let versions = service
+        .versions("test")
+        .unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
+    Arc::clone(versions.own())
 }
 
 fn new_applier(service: Box<dyn Machine>) -> Applier {

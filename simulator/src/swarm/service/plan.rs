@@ -189,6 +189,7 @@ impl Plan {
                 }
             }
             Action::Timer(id) => format!("timer {id}"),
+            Action::Upgrade => format!("switch to version {}", context.version()),
             Action::SessionOpened(client) => format!("session of {client} opened"),
             Action::SessionClosed(client, reason) => {
                 format!("session of {client} closed: {reason:?}")
