@@ -12,13 +12,14 @@ use std::time::Duration;
 use std::{env, fs};
 
 use hovercraft::feed::{Consumer, Cursor, PAGE_EVENTS_MAX, Page, Start};
-use hovercraft::{Class, Client, ClusterConfig, Context, Feed, NodeId, QueryContext, Service};
+use hovercraft::{CallError, ClusterConfig, Context, Feed, NodeId};
 use hovercraft_config::{Durability, FanOut, LocalPorts, keys};
 use hovercraft_control::admin;
 use r2p2_udp::Clock;
 use serde::{Deserialize, Serialize};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
+type Read = fn(&mut OutboxClient, Cursor) -> std::result::Result<Page<String>, CallError>;
 
 const NODE: NodeId = NodeId(1);
 const EVENT: &str = "an event of thirty-two bytes....";
@@ -28,46 +29,26 @@ const ROUNDS: usize = 10;
 const PAGES_PER_ROUND: usize = 200;
 
 #[derive(Default, Serialize, Deserialize)]
-struct Outbox(Feed<String>);
-
-#[derive(Serialize, Deserialize)]
-enum Request {
-    PushPage,
-    Events(Cursor),
-    Ack(Cursor),
+struct Outbox {
+    feed: Feed<String>,
 }
 
-impl Service for Outbox {
-    type Request = Request;
-    type Reply = Option<Page<String>>;
-    type Event = ();
-
-    fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Events(_)) {
-            Class::Read
-        } else {
-            Class::Write
-        }
-    }
-
-    fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
-        if let Request::Ack(cursor) = request {
-            self.0.trim(cursor);
-            return None;
-        }
+#[hovercraft::service]
+impl Outbox {
+    pub fn push_page(&mut self, context: &mut Context<'_>) {
         for _ in 0..PAGE_EVENTS_MAX {
-            self.0
+            self.feed
                 .push(EVENT.to_owned(), context)
                 .expect("the event is small");
         }
-        None
     }
 
-    fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
-        let Request::Events(after) = request else {
-            return None;
-        };
-        Some(self.0.read(after))
+    pub fn events(&self, after: Cursor) -> Page<String> {
+        self.feed.read(after)
+    }
+
+    pub fn ack(&mut self, cursor: Cursor) {
+        self.feed.trim(cursor);
     }
 }
 
@@ -137,29 +118,25 @@ fn configure(directory: &Path) -> Result<ClusterConfig> {
 }
 
 /// Initializes the cluster, pushes the backlog, and returns its consumer.
-fn fill(config: &ClusterConfig) -> Result<Consumer<Outbox, String>> {
+fn fill(config: &ClusterConfig) -> Result<Consumer<OutboxClient, Read>> {
     hovercraft::init(config, Duration::from_secs(10))?;
-    let mut client = Client::<Outbox>::connect(&config.client_options())?;
+    let mut client = OutboxClient::connect(&config.client_options())?;
     for _ in 0..BACKLOG_PAGES {
-        client.call(&Request::PushPage)?;
+        client.push_page()?;
     }
-    Ok(Consumer::new(
-        client,
-        Start::Outbox,
-        Request::Events,
-        |reply| reply,
-    ))
+    let read: Read = OutboxClient::events;
+    Ok(Consumer::new(client, Start::Outbox, read))
 }
 
 /// Returns how long it takes to push, read and trim `pages` pages.
-fn cycle(consumer: &mut Consumer<Outbox, String>, pages: usize) -> Result<Duration> {
+fn cycle(consumer: &mut Consumer<OutboxClient, Read>, pages: usize) -> Result<Duration> {
     let clock = Clock::new();
     let start = clock.now();
     for _ in 0..pages {
-        consumer.client_mut().call(&Request::PushPage)?;
+        consumer.client_mut().push_page()?;
         let batch = consumer.next().expect("the consumer never ends")?;
         assert_eq!(batch.entries.len(), PAGE_EVENTS_MAX);
-        consumer.client_mut().call(&Request::Ack(batch.cursor))?;
+        consumer.client_mut().ack(batch.cursor)?;
     }
     Ok(clock.now().since(start))
 }

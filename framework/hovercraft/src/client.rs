@@ -1,50 +1,51 @@
 //! Clients for calling a replicated service.
 //!
+//! For a service `Counter`, [`#[service]`](macro@crate::service) generates the
+//! [typed clients](crate::methods) `CounterClient` and `AsyncCounterClient`, which have the
+//! service's methods. They wrap the clients in this module, and dereference to them:
+//!
 //! - [`Client`] is blocking, and makes one call at a time.
-//! - [`PipelinedClient`] keeps many calls in flight.
 //! - `AsyncClient`, with the `tokio` feature, can be shared between async tasks.
 //!
-//! A `Client<Counter>` uses the request and reply types of the service `Counter`, while a
-//! `Client<Bytes>` exchanges raw bytes.
+//! [`PipelinedClient`] keeps many calls in flight on one thread, and takes them as values such as
+//! `CounterRequest::add(5)`.
+//!
+//! Use these clients directly for a service that implements the [`Service`](crate::Service) trait
+//! by hand. A `Client<S>` uses the request and reply types of `S`, while a `Client<Bytes>`
+//! exchanges raw bytes.
 //!
 //! # Handling errors
 //!
-//! A failed call may still have taken effect, so a [`CallError`] says whether the request was
+//! A call returns `Ok` with whatever the method returned, which may itself be a `Result`. If there
+//! is no reply, the call may still have taken effect, so a [`CallError`] says whether it was
 //! [executed](CallError::executed). If the answer is "maybe", it's only safe to retry with an
 //! [idempotency key](Client::call_idempotent):
 //!
 //! ```no_run
-//! # use hovercraft::{Class, Context, QueryContext, Service};
 //! # #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! # struct Counter(u64);
-//! # #[derive(serde::Serialize, serde::Deserialize)]
-//! # enum Request { Add(u64) }
-//! # impl Service for Counter {
-//! #     type Request = Request;
-//! #     type Reply = u64;
-//! #     type Event = ();
-//! #     fn classify(_: &Request) -> Class { Class::Write }
-//! #     fn apply(&mut self, _: Request, _: &mut Context) -> u64 { 0 }
-//! #     fn query(&self, _: Request, _: &QueryContext) -> u64 { 0 }
+//! # struct Counter { count: u64 }
+//! # #[hovercraft::service]
+//! # impl Counter {
+//! #     pub fn add(&mut self, amount: u64) -> u64 { self.count += amount; self.count }
 //! # }
 //! use std::time::Duration;
 //!
 //! use hovercraft::client::{CallErrorKind, ClientOptions};
-//! use hovercraft::{Client, ClusterConfig, Executed};
+//! use hovercraft::{ClusterConfig, Executed};
 //!
 //! let config = ClusterConfig::load("cluster.toml")?;
 //! let options = ClientOptions { timeout: Duration::from_secs(2), ..config.client_options() };
-//! let mut client = Client::<Counter>::connect(&options)?;
+//! let mut counter = CounterClient::connect(&options)?;
 //!
 //! let count = loop {
-//!     match client.call_idempotent("order-7", &Request::Add(1)) {
+//!     match counter.idempotent("order-7").add(1) {
 //!         Ok(count) => break count,
 //!         Err(error) if error.executed() == Executed::Maybe => eprintln!("retrying: {error}"),
 //!         Err(error) if error.kind() == CallErrorKind::Unavailable => eprintln!("{error}"),
 //!         Err(error) => return Err(error.into()),
 //!     }
 //! };
-//! println!("the counter is {count} at {}", client.position());
+//! println!("the counter is {count} at {}", counter.position());
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

@@ -5,68 +5,78 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::Stream;
-use hovercraft_core::service::Interface;
 use hovercraft_runtime::client::CallError;
-use hovercraft_tokio::AsyncClient;
 
 use super::cursor::Cursor;
 use super::page::Page;
-use super::pager::{Action, Batch, FeedError, Pager, Start};
+use super::pager::{Action, Batch, FeedError, IntoPage, Pager, Start, page_of};
 
-type PendingRead<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>>;
+type PendingRead<T> = Pin<Box<dyn Future<Output = Result<Page<T>, FeedError>> + Send>>;
 
-/// An async stream of the events in a feed of the service `S`.
+/// An async stream of the events in a feed, whose type is `T`.
 ///
 /// It yields the same items as a [`Consumer`](super::Consumer), and can be moved into a task.
 ///
 /// ```no_run
+/// # use hovercraft::Feed;
 /// # use hovercraft::feed::{Cursor, Page};
-/// # use hovercraft::{Class, Context, Feed, QueryContext, Service};
 /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
-/// # struct Shop(Feed<u32>);
-/// # #[derive(serde::Serialize, serde::Deserialize)]
-/// # enum Request { Events(Cursor), Ack(Cursor) }
-/// # impl Service for Shop {
-/// #     type Request = Request;
-/// #     type Reply = Option<Page<u32>>;
-/// #     type Event = ();
-/// #     fn classify(_: &Request) -> Class { Class::Write }
-/// #     fn apply(&mut self, _: Request, _: &mut Context) -> Self::Reply { None }
-/// #     fn query(&self, _: Request, _: &QueryContext) -> Self::Reply { None }
+/// # struct Shop { outbox: Feed<u32> }
+/// # #[hovercraft::service]
+/// # impl Shop {
+/// #     pub fn outbox(&self, after: Cursor) -> Page<u32> { self.outbox.read(after) }
+/// #     pub fn ack(&mut self, cursor: Cursor) { self.outbox.trim(cursor); }
 /// # }
-/// use hovercraft::AsyncClient;
 /// use hovercraft::feed::{AsyncConsumer, Start};
 ///
-/// async fn print_outbox(client: AsyncClient<Shop>) -> Result<(), Box<dyn std::error::Error>> {
-///     let mut consumer =
-///         AsyncConsumer::new(client.clone(), Start::Outbox, Request::Events, |reply| reply);
+/// async fn print_outbox(shop: AsyncShopClient) -> Result<(), Box<dyn std::error::Error>> {
+///     let mut consumer = AsyncConsumer::new(shop.clone(), Start::Outbox, AsyncShopClient::outbox);
 ///     while let Some(batch) = consumer.next().await {
 ///         let batch = batch?;
 ///         println!("{:?}", batch.entries);
-///         client.call(&Request::Ack(batch.cursor)).await?;
+///         shop.ack(batch.cursor).await?;
 ///     }
 ///     Ok(())
 /// }
 /// ```
 #[must_use = "a consumer reads nothing unless it is polled"]
-pub struct AsyncConsumer<S: Interface<Request: Sized>, T> {
-    client: AsyncClient<S>,
-    pager: Pager<S, T>,
+pub struct AsyncConsumer<T> {
+    /// Returns a future that waits for the delay, and then reads the page after the cursor.
+    start_read: Box<dyn FnMut(Duration, Cursor) -> PendingRead<T> + Send>,
+    pager: Pager,
     /// The read in flight. It's stored here rather than in `next`'s future, for cancel safety.
-    read: Option<PendingRead<S::Reply>>,
+    read: Option<PendingRead<T>>,
 }
 
-impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
+impl<T> AsyncConsumer<T> {
     /// Creates a consumer, like [`Consumer::new`](super::Consumer::new).
-    pub fn new(
-        client: AsyncClient<S>,
+    ///
+    /// `read` is a method of the generated async client, such as `AsyncShopClient::outbox`, or a
+    /// closure such as `move |shop, after| shop.changes(tenant, after)`. Like the futures of the
+    /// clients, its future must not borrow the client, and must do nothing until it's polled.
+    pub fn new<C, R, P>(
+        client: C,
         start: Start,
-        request: impl Fn(Cursor) -> S::Request + Send + Sync + 'static,
-        page: impl Fn(S::Reply) -> Option<Page<T>> + Send + Sync + 'static,
-    ) -> Self {
+        mut read: impl FnMut(&C, Cursor) -> R + Send + 'static,
+    ) -> Self
+    where
+        C: Send + 'static,
+        R: Future<Output = Result<P, CallError>> + Send + 'static,
+        P: IntoPage<Event = T>,
+    {
+        let start_read = move |delay: Duration, after: Cursor| -> PendingRead<T> {
+            let call = read(&client, after);
+            Box::pin(async move {
+                // Even a zero-length sleep would wait for the timer's next tick.
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                page_of(call.await)
+            })
+        };
         Self {
-            client,
-            pager: Pager::new(start, request, page),
+            start_read: Box::new(start_read),
+            pager: Pager::new(start),
             read: None,
         }
     }
@@ -106,44 +116,31 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
     pub async fn next(&mut self) -> Option<Result<Batch<T>, FeedError>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
-
-    fn start_read(&self, delay: Duration, request: &S::Request) -> PendingRead<S::Reply> {
-        let call = self.client.call(request);
-        Box::pin(async move {
-            // Even a zero-length sleep would wait for the timer's next tick.
-            if !delay.is_zero() {
-                tokio::time::sleep(delay).await;
-            }
-            call.await
-        })
-    }
 }
 
-impl<S: Interface<Request: Sized>, T> Stream for AsyncConsumer<S, T> {
+impl<T> Stream for AsyncConsumer<T> {
     type Item = Result<Batch<T>, FeedError>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         loop {
             if let Some(read) = &mut this.read {
-                let reply = ready!(read.as_mut().poll(context));
+                let page = ready!(read.as_mut().poll(context));
                 this.read = None;
-                if let Some(item) = this.pager.handle_reply(reply) {
+                if let Some(item) = this.pager.handle_read(page) {
                     return Poll::Ready(Some(item));
                 }
             }
 
             match this.pager.next_action() {
-                Action::Read { delay, request } => {
-                    this.read = Some(this.start_read(delay, &request))
-                }
+                Action::Read { delay, after } => this.read = Some((this.start_read)(delay, after)),
                 Action::End => return Poll::Ready(None),
             }
         }
     }
 }
 
-impl<S: Interface<Request: Sized>, T> fmt::Debug for AsyncConsumer<S, T> {
+impl<T> fmt::Debug for AsyncConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AsyncConsumer")
             .field("pager", &self.pager)

@@ -1,39 +1,76 @@
 use std::time::Duration;
 use std::{fmt, thread};
 
-use hovercraft_core::service::Interface;
-use hovercraft_runtime::client::Client;
+use hovercraft_runtime::client::CallError;
 
 use super::cursor::Cursor;
-use super::page::Page;
-use super::pager::{Action, Batch, FeedError, Pager, Start};
+use super::pager::{Action, Batch, FeedError, IntoPage, Pager, Start, page_of};
 
-/// A blocking iterator over the events in a feed of the service `S`.
+/// A blocking iterator over the events in a feed, which it reads through the client `C`.
 ///
 /// Each item is a [`Batch`], so that one transaction or acknowledgement can cover many events.
 /// `next` blocks until there are events or a read fails. The iterator never ends, even after [an
 /// error](FeedError), unless you ask it to [stop at the head](Self::stop_at_head).
+///
+/// # Examples
+/// The [module](super) shows a worker for a real cluster. This consumer reads from a
+/// [`Harness`](crate::testing::Harness), with a closure that supplies the method's other argument:
+///
+/// ```
+/// use hovercraft::feed::{Consumer, Cursor, FeedError, Page, Start};
+/// use hovercraft::testing::Harness;
+/// use hovercraft::{Context, Feed};
+///
+/// #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// struct Sensors {
+///     readings: [Feed<i32>; 2],
+/// }
+///
+/// #[hovercraft::service]
+/// impl Sensors {
+///     pub fn record(&mut self, sensor: u8, value: i32, context: &mut Context<'_>) -> bool {
+///         let feed = self.readings.get_mut(usize::from(sensor));
+///         feed.is_some_and(|feed| feed.push(value, context).is_ok())
+///     }
+///
+///     pub fn readings(&self, sensor: u8, after: Cursor) -> Result<Page<i32>, String> {
+///         let feed = self.readings.get(usize::from(sensor)).ok_or("no such sensor")?;
+///         Ok(feed.read(after))
+///     }
+/// }
+///
+/// let mut sensors = SensorsClient::from(Harness::new(Sensors::default));
+/// sensors.record(1, 21)?;
+///
+/// let start = Start::After(Cursor::default());
+/// let consumer = Consumer::new(sensors, start, |sensors, after| sensors.readings(1, after));
+/// let batches = consumer.stop_at_head().collect::<Result<Vec<_>, FeedError>>()?;
+/// assert_eq!(batches[0].entries[0].event, 21);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[must_use = "a consumer reads nothing unless it is iterated"]
-pub struct Consumer<S: Interface<Request: Sized>, T> {
-    client: Client<S>,
-    pager: Pager<S, T>,
+pub struct Consumer<C, F> {
+    client: C,
+    read: F,
+    pager: Pager,
 }
 
-impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
+impl<C, F> Consumer<C, F> {
     /// Creates a consumer. Nothing is sent until it's iterated.
     ///
-    /// `request` builds the service request that [reads](super::Feed::read) the feed after a
-    /// cursor. `page` extracts the page from the reply, or returns `None` if the reply is something
-    /// else.
-    pub fn new(
-        client: Client<S>,
-        start: Start,
-        request: impl Fn(Cursor) -> S::Request + Send + Sync + 'static,
-        page: impl Fn(S::Reply) -> Option<Page<T>> + Send + Sync + 'static,
-    ) -> Self {
+    /// `read` calls the service's method that [reads](super::Feed::read) the feed after a cursor,
+    /// and returns [a page or an error](IntoPage). It's usually a method of the generated client,
+    /// such as `ShopClient::outbox`, or a closure such as
+    /// `|shop, after| shop.changes(tenant, after)`. If your service implements the trait by hand,
+    /// pass a [`Client`](crate::Client) and a closure around its `call`.
+    pub fn new<P: IntoPage>(client: C, start: Start, read: F) -> Self
+    where
+        F: FnMut(&mut C, Cursor) -> Result<P, CallError>,
+    {
         Self {
             client,
-            pager: Pager::new(start, request, page),
+            read,
+            pager: Pager::new(start),
         }
     }
 
@@ -66,28 +103,32 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
     }
 
     /// Returns the client, for acknowledgements and other calls between batches.
-    pub fn client_mut(&mut self) -> &mut Client<S> {
+    pub fn client_mut(&mut self) -> &mut C {
         &mut self.client
     }
 
     /// Unwraps the underlying client.
-    pub fn into_client(self) -> Client<S> {
+    pub fn into_client(self) -> C {
         self.client
     }
 }
 
-impl<S: Interface<Request: Sized>, T> Iterator for Consumer<S, T> {
-    type Item = Result<Batch<T>, FeedError>;
+impl<C, F, P> Iterator for Consumer<C, F>
+where
+    F: FnMut(&mut C, Cursor) -> Result<P, CallError>,
+    P: IntoPage,
+{
+    type Item = Result<Batch<P::Event>, FeedError>;
 
     #[expect(
         clippy::disallowed_methods,
         reason = "a feed is polled, so there is no event to wait for"
     )]
     fn next(&mut self) -> Option<Self::Item> {
-        while let Action::Read { delay, request } = self.pager.next_action() {
+        while let Action::Read { delay, after } = self.pager.next_action() {
             thread::sleep(delay);
-            let reply = self.client.call(&request);
-            if let Some(item) = self.pager.handle_reply(reply) {
+            let page = page_of((self.read)(&mut self.client, after));
+            if let Some(item) = self.pager.handle_read(page) {
                 return Some(item);
             }
         }
@@ -95,7 +136,7 @@ impl<S: Interface<Request: Sized>, T> Iterator for Consumer<S, T> {
     }
 }
 
-impl<S: Interface<Request: Sized>, T> fmt::Debug for Consumer<S, T> {
+impl<C, F> fmt::Debug for Consumer<C, F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer")
             .field("pager", &self.pager)

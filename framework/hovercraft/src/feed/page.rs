@@ -2,7 +2,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cursor::Cursor;
 
-/// The result of [`Feed::read`](super::Feed::read), for a service to include in its reply.
+/// The result of [`Feed::read`](super::Feed::read), for a service's method to return.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Page<T> {
     /// The events that follow the cursor.

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_core::service::Interface;
 use hovercraft_runtime::client::CallError;
 
 use super::cursor::Cursor;
@@ -79,17 +78,60 @@ pub enum FeedError {
     /// The read failed, for example because the cluster was unreachable until the client timed out.
     #[error(transparent)]
     Call(CallError),
-    /// The consumer's `page` function found no page in the service's reply.
+    /// The read was executed, but the service returned `Err`, for example from an access check.
     #[error(
-        "the service's reply contains no page; check the request, and that this client may read \
-         the feed"
+        "the service returned {error} instead of a page; check the read's arguments, and that \
+         this client may read the feed"
     )]
-    UnexpectedReply,
+    Service {
+        /// The service's error, formatted with `{:?}`.
+        error: String,
+    },
 }
 
-pub(super) struct Pager<S: Interface<Request: Sized>, T> {
-    build_request: Box<dyn Fn(Cursor) -> S::Request + Send + Sync>,
-    extract_page: Box<dyn Fn(S::Reply) -> Option<Page<T>> + Send + Sync>,
+/// A result that a consumer can read: a [`Page<T>`], or a `Result<Page<T>, E>` where `E: Debug`.
+#[diagnostic::on_unimplemented(
+    message = "a consumer can't read `{Self}`",
+    note = "the read must return `Page<T>`, or `Result<Page<T>, E>` where `E` implements `Debug`"
+)]
+pub trait IntoPage {
+    /// The type of the feed's events.
+    type Event;
+
+    /// Returns the page.
+    ///
+    /// # Errors
+    /// Returns [`FeedError::Service`] if the service returned an error instead.
+    fn into_page(self) -> Result<Page<Self::Event>, FeedError>;
+}
+
+impl<T> IntoPage for Page<T> {
+    type Event = T;
+
+    fn into_page(self) -> Result<Self, FeedError> {
+        Ok(self)
+    }
+}
+
+impl<T, E: fmt::Debug> IntoPage for Result<Page<T>, E> {
+    type Event = T;
+
+    fn into_page(self) -> Result<Page<T>, FeedError> {
+        self.map_err(|error| FeedError::Service {
+            error: format!("{error:?}"),
+        })
+    }
+}
+
+/// Merges the errors of the call and of the service.
+pub(super) fn page_of<P: IntoPage>(
+    reply: Result<P, CallError>,
+) -> Result<Page<P::Event>, FeedError> {
+    reply.map_err(FeedError::Call)?.into_page()
+}
+
+#[derive(Debug)]
+pub(super) struct Pager {
     start: Start,
     poll_interval: Duration,
     stops_at_head: bool,
@@ -109,27 +151,21 @@ enum State {
 }
 
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Action<R> {
-    /// Wait for `delay`, send `request`, and pass the result to [`Pager::handle_reply`].
-    Read { delay: Duration, request: R },
+pub(super) enum Action {
+    /// Wait for `delay`, read the page after `after`, and pass it to [`Pager::handle_read`].
+    Read { delay: Duration, after: Cursor },
     /// Yield `None`.
     End,
 }
 
-impl<S: Interface<Request: Sized>, T> Pager<S, T> {
-    pub(super) fn new(
-        start: Start,
-        request: impl Fn(Cursor) -> S::Request + Send + Sync + 'static,
-        page: impl Fn(S::Reply) -> Option<Page<T>> + Send + Sync + 'static,
-    ) -> Self {
+impl Pager {
+    pub(super) fn new(start: Start) -> Self {
         let cursor = match start {
             Start::After(cursor) => cursor,
             // If that position has been trimmed, the first reply tells us the oldest cursor.
             Start::Outbox => Cursor::default(),
         };
         Self {
-            build_request: Box::new(request),
-            extract_page: Box::new(page),
             start,
             poll_interval: DEFAULT_POLL_INTERVAL,
             stops_at_head: false,
@@ -155,7 +191,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         self.state = State::Behind;
     }
 
-    pub(super) fn next_action(&mut self) -> Action<S::Request> {
+    pub(super) fn next_action(&mut self) -> Action {
         let delay = match self.state {
             State::Behind => Duration::ZERO,
             State::AtHead => self.poll_interval,
@@ -167,19 +203,16 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         };
         Action::Read {
             delay,
-            request: (self.build_request)(self.cursor),
+            after: self.cursor,
         }
     }
 
     /// Handles the result of a read, and returns the item to yield, if any. An error doubles the
     /// backoff.
-    pub(super) fn handle_reply(
+    pub(super) fn handle_read<T>(
         &mut self,
-        reply: Result<S::Reply, CallError>,
+        page: Result<Page<T>, FeedError>,
     ) -> Option<Result<Batch<T>, FeedError>> {
-        let page = reply
-            .map_err(FeedError::Call)
-            .and_then(|reply| (self.extract_page)(reply).ok_or(FeedError::UnexpectedReply));
         let item = page.and_then(|page| self.handle_page(page));
 
         if item.is_err() {
@@ -192,7 +225,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         item.transpose()
     }
 
-    fn handle_page(&mut self, page: Page<T>) -> Result<Option<Batch<T>>, FeedError> {
+    fn handle_page<T>(&mut self, page: Page<T>) -> Result<Option<Batch<T>>, FeedError> {
         match page {
             Page::Events { entries, head } => Ok(self.handle_events(entries, head)),
             // An outbox resumes at the oldest event, unless that cursor was just rejected, which
@@ -208,7 +241,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         }
     }
 
-    fn handle_events(&mut self, entries: Vec<Entry<T>>, head: Cursor) -> Option<Batch<T>> {
+    fn handle_events<T>(&mut self, entries: Vec<Entry<T>>, head: Cursor) -> Option<Batch<T>> {
         let last_cursor = entries.last().map(|entry| entry.cursor);
         let is_at_head = last_cursor.is_none_or(|cursor| cursor == head);
         self.state = if !is_at_head {
@@ -229,70 +262,32 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     }
 }
 
-impl<S: Interface<Request: Sized>, T> fmt::Debug for Pager<S, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pager")
-            .field("cursor", &self.cursor)
-            .field("state", &self.state)
-            .finish_non_exhaustive()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use serde::{Deserialize, Serialize};
-
     use super::*;
     use crate::client::{CallErrorKind, Executed};
-    use crate::{Class, Context, Feed, QueryContext, Service};
+    use crate::{Feed, QueryContext};
 
-    #[derive(Default, Serialize, Deserialize)]
-    struct Numbers(Feed<u32>);
-
-    impl Service for Numbers {
-        type Request = Cursor;
-        type Reply = Option<Page<u32>>;
-        type Event = ();
-
-        fn classify(_: &Cursor) -> Class {
-            Class::Read
+    fn feed_of(events: impl IntoIterator<Item = u32>) -> Feed<u32> {
+        let mut feed = Feed::new();
+        for event in events {
+            feed.push(event, &QueryContext::at(1)).unwrap();
         }
-
-        fn apply(&mut self, after: Cursor, context: &mut Context<'_>) -> Self::Reply {
-            self.query(after, context)
-        }
-
-        fn query(&self, after: Cursor, _: &QueryContext) -> Self::Reply {
-            Some(self.0.read(after))
-        }
-    }
-
-    impl Numbers {
-        fn of(events: impl IntoIterator<Item = u32>) -> Self {
-            let mut numbers = Self::default();
-            for event in events {
-                numbers.0.push(event, &QueryContext::at(1)).unwrap();
-            }
-            numbers
-        }
-    }
-
-    fn pager(start: Start) -> Pager<Numbers, u32> {
-        Pager::new(start, |cursor| cursor, |reply| reply)
+        feed
     }
 
     /// Performs the next read, asserting that it's delayed by `millis`.
     #[track_caller]
     fn read(
-        pager: &mut Pager<Numbers, u32>,
+        pager: &mut Pager,
         millis: u64,
-        service: &Numbers,
+        feed: &Feed<u32>,
     ) -> Option<Result<Batch<u32>, FeedError>> {
-        let Action::Read { delay, request } = pager.next_action() else {
+        let Action::Read { delay, after } = pager.next_action() else {
             panic!("the consumer has ended")
         };
         assert_eq!(delay, Duration::from_millis(millis));
-        pager.handle_reply(Ok(service.query(request, &QueryContext::at(1))))
+        pager.handle_read(Ok(feed.read(after)))
     }
 
     #[track_caller]
@@ -307,48 +302,42 @@ mod tests {
 
     #[test]
     fn a_consumer_waits_only_at_the_head() {
-        let mut service = Numbers::of(0..300);
-        let mut pager = pager(Start::After(Cursor::default()));
+        let mut feed = feed_of(0..300);
+        let mut pager = Pager::new(Start::After(Cursor::default()));
         pager.set_poll_interval(Duration::from_millis(7));
 
-        assert_eq!(
-            read(&mut pager, 0, &service).unwrap().unwrap().backlog(),
-            44
-        );
-        assert_eq!(
-            events(read(&mut pager, 0, &service)),
-            Vec::from_iter(256..300)
-        );
-        assert_eq!(read(&mut pager, 7, &service), None);
+        assert_eq!(read(&mut pager, 0, &feed).unwrap().unwrap().backlog(), 44);
+        assert_eq!(events(read(&mut pager, 0, &feed)), Vec::from_iter(256..300));
+        assert_eq!(read(&mut pager, 7, &feed), None);
 
-        service.0.push(300, &QueryContext::at(1)).unwrap();
-        assert_eq!(events(read(&mut pager, 7, &service)), [300]);
-        assert_eq!(pager.cursor(), service.0.head());
+        feed.push(300, &QueryContext::at(1)).unwrap();
+        assert_eq!(events(read(&mut pager, 7, &feed)), [300]);
+        assert_eq!(pager.cursor(), feed.head());
     }
 
     #[test]
     fn a_consumer_that_stops_at_the_head_can_continue() {
-        let mut service = Numbers::default();
-        let mut pager = pager(Start::Outbox);
+        let mut feed = feed_of([]);
+        let mut pager = Pager::new(Start::Outbox);
         pager.stop_at_head();
-        assert_eq!(read(&mut pager, 0, &service), None);
+        assert_eq!(read(&mut pager, 0, &feed), None);
         assert_eq!(pager.next_action(), Action::End);
 
-        service.0.push(1, &QueryContext::at(1)).unwrap();
-        assert_eq!(events(read(&mut pager, 100, &service)), [1]);
+        feed.push(1, &QueryContext::at(1)).unwrap();
+        assert_eq!(events(read(&mut pager, 100, &feed)), [1]);
         assert_eq!(pager.next_action(), Action::End);
     }
 
     #[test]
     fn failures_back_off_and_lose_no_event() {
-        let service = Numbers::of([1]);
-        let mut pager = pager(Start::Outbox);
+        let feed = feed_of([1]);
+        let mut pager = Pager::new(Start::Outbox);
         pager.set_poll_interval(Duration::ZERO);
         let timeout = CallError::new(CallErrorKind::Timeout, Executed::Maybe, "no reply");
 
         for millis in [100, 200, 400, 800, 1600, 3200, 5000, 5000] {
             assert_eq!(
-                pager.handle_reply(Err(timeout.clone())),
+                pager.handle_read(page_of::<Page<u32>>(Err(timeout.clone()))),
                 Some(Err(FeedError::Call(timeout.clone())))
             );
             let delay = Duration::from_millis(millis);
@@ -356,61 +345,63 @@ mod tests {
                 pager.next_action(),
                 Action::Read {
                     delay,
-                    request: Cursor::default()
+                    after: Cursor::default()
                 }
             );
         }
-        assert_eq!(events(read(&mut pager, 5000, &service)), [1]);
+        assert_eq!(events(read(&mut pager, 5000, &feed)), [1]);
 
+        let forbidden: Result<Page<u32>, u16> = Err(403);
+        let error = "403".to_owned();
         assert_eq!(
-            pager.handle_reply(Ok(None)),
-            Some(Err(FeedError::UnexpectedReply))
+            pager.handle_read(page_of(Ok(forbidden))),
+            Some(Err(FeedError::Service { error }))
         );
-        assert_eq!(read(&mut pager, 100, &service), None);
+        assert_eq!(read(&mut pager, 100, &feed), None);
     }
 
     #[test]
     fn a_gap_is_reported_until_the_consumer_seeks() {
-        let mut service = Numbers::of([1, 2]);
-        let oldest = service.0.trim(Numbers::of([1]).0.head());
-        let lost = Numbers::of([1, 7]).0.head();
+        let mut feed = feed_of([1, 2]);
+        let oldest = feed.trim(feed_of([1]).head());
+        let lost = feed_of([1, 7]).head();
 
         for (cursor, error) in [
             (Cursor::default(), FeedError::Trimmed { oldest }),
             (lost, FeedError::Diverged { oldest }),
         ] {
-            let mut pager = pager(Start::After(cursor));
-            assert_eq!(read(&mut pager, 0, &service), Some(Err(error.clone())));
-            assert_eq!(read(&mut pager, 100, &service), Some(Err(error)));
+            let mut pager = Pager::new(Start::After(cursor));
+            assert_eq!(read(&mut pager, 0, &feed), Some(Err(error.clone())));
+            assert_eq!(read(&mut pager, 100, &feed), Some(Err(error)));
 
             pager.seek(oldest);
-            assert_eq!(events(read(&mut pager, 0, &service)), [2]);
+            assert_eq!(events(read(&mut pager, 0, &feed)), [2]);
         }
     }
 
     #[test]
     fn an_outbox_worker_continues_after_a_trim_by_another_and_after_a_restore() {
-        let mut pager = pager(Start::Outbox);
-        assert_eq!(events(read(&mut pager, 0, &Numbers::of([1]))), [1]);
+        let mut pager = Pager::new(Start::Outbox);
+        assert_eq!(events(read(&mut pager, 0, &feed_of([1]))), [1]);
 
-        let mut service = Numbers::of([1, 2, 3]);
-        service.0.trim(Numbers::of([1, 2]).0.head());
-        assert_eq!(read(&mut pager, 100, &service), None);
-        assert_eq!(events(read(&mut pager, 0, &service)), [3]);
+        let mut feed = feed_of([1, 2, 3]);
+        feed.trim(feed_of([1, 2]).head());
+        assert_eq!(read(&mut pager, 100, &feed), None);
+        assert_eq!(events(read(&mut pager, 0, &feed)), [3]);
 
-        let restored = Numbers::of([1, 7]);
+        let restored = feed_of([1, 7]);
         assert_eq!(read(&mut pager, 100, &restored), None);
         assert_eq!(events(read(&mut pager, 0, &restored)), [1, 7]);
     }
 
     #[test]
     fn an_outbox_worker_does_not_spin_on_a_service_that_ignores_its_cursor() {
-        let mut pager = pager(Start::Outbox);
-        let oldest = Numbers::of([1]).0.head();
-        let reply = Ok(Some(Page::Trimmed { oldest }));
-        assert_eq!(pager.handle_reply(reply.clone()), None);
+        let mut pager = Pager::new(Start::Outbox);
+        let oldest = feed_of([1]).head();
+        let reply = Ok(Page::<u32>::Trimmed { oldest });
+        assert_eq!(pager.handle_read(reply.clone()), None);
         assert_eq!(
-            pager.handle_reply(reply),
+            pager.handle_read(reply),
             Some(Err(FeedError::Trimmed { oldest }))
         );
     }

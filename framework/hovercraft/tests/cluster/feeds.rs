@@ -8,7 +8,8 @@ use std::time::Duration;
 use hovercraft::client::ClientOptions;
 use hovercraft::config::{Durability, FanOut};
 use hovercraft::feed::{AsyncConsumer, Batch, Consumer, Cursor, FeedError, Page, Start};
-use hovercraft::{AsyncClient, Class, Client, Context, Feed, QueryContext, Service};
+use hovercraft::testing::{Caller, Harness};
+use hovercraft::{AsyncClient, CallError, Context, Feed, QueryContext};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 
@@ -18,62 +19,51 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A feed of consecutive numbers, starting at 1.
 #[derive(Default, Serialize, Deserialize)]
-struct Numbers(Feed<u64>);
-
-#[derive(Serialize, Deserialize)]
-enum Request {
-    /// Pushes this many numbers.
-    Push(u64),
-    Events(Cursor),
-    Ack(Cursor),
+struct Numbers {
+    feed: Feed<u64>,
 }
 
-#[derive(PartialEq, Debug, Serialize, Deserialize)]
-enum Reply {
-    Backlog(u64),
-    Page(Page<u64>),
+#[derive(Debug, Serialize, Deserialize)]
+enum Denied {
+    NotAnOperator,
+    NoTopic(String),
 }
 
-impl Service for Numbers {
-    type Request = Request;
-    type Reply = Reply;
-    type Event = ();
-
-    fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Events(_)) {
-            Class::Read
-        } else {
-            Class::Write
+#[hovercraft::service]
+impl Numbers {
+    pub fn push(&mut self, count: u64, context: &mut Context<'_>) {
+        for _ in 0..count {
+            let number = self.feed.head().number() + 1;
+            self.feed.push(number, context).unwrap();
         }
     }
 
-    fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
-        match request {
-            Request::Push(count) => {
-                for _ in 0..count {
-                    self.0.push(self.0.head().number() + 1, context).unwrap();
-                }
-            }
-            Request::Ack(cursor) => _ = self.0.trim(cursor),
-            Request::Events(_) => return self.query(request, context),
+    pub fn read(&self, after: Cursor) -> Page<u64> {
+        self.feed.read(after)
+    }
+
+    pub fn audit(&self, after: Cursor, context: &QueryContext) -> Result<Page<u64>, Denied> {
+        if !context.is_operator() {
+            return Err(Denied::NotAnOperator);
         }
-        Reply::Backlog(self.0.len())
+        Ok(self.feed.read(after))
     }
 
-    fn query(&self, request: Request, _: &QueryContext) -> Reply {
-        let Request::Events(after) = request else {
-            unreachable!("it is a write")
-        };
-        Reply::Page(self.0.read(after))
+    pub fn topic(&self, name: &str, after: Cursor) -> Result<Page<u64>, Denied> {
+        if name != "numbers" {
+            return Err(Denied::NoTopic(name.to_owned()));
+        }
+        Ok(self.feed.read(after))
+    }
+
+    /// Returns the backlog.
+    pub fn ack(&mut self, cursor: Cursor) -> u64 {
+        self.feed.trim(cursor);
+        self.feed.len()
     }
 }
 
-fn page(reply: Reply) -> Option<Page<u64>> {
-    match reply {
-        Reply::Page(page) => Some(page),
-        Reply::Backlog(_) => None,
-    }
-}
+type Read = fn(&mut NumbersClient, Cursor) -> Result<Page<u64>, CallError>;
 
 fn start(nodes: usize) -> Cluster<Numbers> {
     Cluster::with_service(
@@ -83,12 +73,13 @@ fn start(nodes: usize) -> Cluster<Numbers> {
     )
 }
 
-fn client(cluster: &Cluster<Numbers>) -> Client<Numbers> {
-    Client::connect(&cluster.options()).unwrap()
+fn client(cluster: &Cluster<Numbers>) -> NumbersClient {
+    NumbersClient::connect(&cluster.options()).unwrap()
 }
 
-fn consumer(cluster: &Cluster<Numbers>, start: Start) -> Consumer<Numbers, u64> {
-    Consumer::new(client(cluster), start, Request::Events, page).poll_interval(POLL_INTERVAL)
+fn consumer(cluster: &Cluster<Numbers>, start: Start) -> Consumer<NumbersClient, Read> {
+    let read: Read = NumbersClient::read;
+    Consumer::new(client(cluster), start, read).poll_interval(POLL_INTERVAL)
 }
 
 fn numbers(batch: &Batch<u64>) -> Vec<u64> {
@@ -96,10 +87,67 @@ fn numbers(batch: &Batch<u64>) -> Vec<u64> {
 }
 
 #[test]
+fn an_iterator_reads_from_a_harness_and_reports_the_error_of_the_service() {
+    let mut service = NumbersClient::from(Harness::new(Numbers::default));
+    service.push(2).unwrap();
+
+    let operator = service.connect_as(Caller::default().operator());
+    let session = service.in_session(operator);
+    let mut allowed = Consumer::new(session, Start::Outbox, NumbersClient::audit).stop_at_head();
+    let batch = allowed.next().unwrap().unwrap();
+    assert_eq!(numbers(&batch), [1, 2]);
+    assert_eq!(allowed.client_mut().ack(batch.cursor), Ok(0));
+    assert_eq!(allowed.next(), None);
+
+    let mut denied = Consumer::new(service, Start::Outbox, NumbersClient::audit).stop_at_head();
+    let error = denied.next().unwrap().unwrap_err().to_string();
+    assert!(error.contains("returned NotAnOperator"), "{error}");
+}
+
+#[test]
+fn closures_supply_other_arguments_and_unwrap_replies() {
+    let cluster = start(1);
+    client(&cluster).push(1).unwrap();
+
+    let name = "numbers".to_owned();
+    let mut iterator = Consumer::new(client(&cluster), Start::Outbox, |service, after| {
+        service.topic(&name, after)
+    });
+    assert_eq!(numbers(&iterator.next().unwrap().unwrap()), [1]);
+
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let _context = runtime.enter();
+    let untyped = AsyncClient::<Numbers>::connect(&cluster.options()).unwrap();
+    let typed = AsyncNumbersClient::from(untyped.clone());
+
+    let name = "letters".to_owned();
+    let mut stream = AsyncConsumer::new(typed, Start::Outbox, move |service, after| {
+        service.topic(&name, after)
+    });
+    let error = r#"NoTopic("letters")"#.to_owned();
+    assert_eq!(
+        runtime.block_on(stream.next()),
+        Some(Err(FeedError::Service { error }))
+    );
+
+    let mut stream = AsyncConsumer::new(untyped, Start::Outbox, |client, after| {
+        let call = client.call(&NumbersRequest::read(after));
+        async move {
+            call.await.map(|reply| match reply {
+                NumbersReply::Read(page) => Ok(page),
+                _ => Err("another reply"),
+            })
+        }
+    });
+    let batch = runtime.block_on(stream.next()).unwrap().unwrap();
+    assert_eq!(numbers(&batch), [1]);
+}
+
+#[test]
 fn an_iterator_yields_each_event_once_through_a_leader_stop_and_its_own_restart() {
     let mut cluster = start(3);
     let mut writer = client(&cluster);
-    writer.call(&Request::Push(600)).unwrap();
+    writer.push(600).unwrap();
 
     let mut first = consumer(&cluster, Start::After(Cursor::default()));
     let mut seen = numbers(&first.next().unwrap().unwrap());
@@ -111,7 +159,7 @@ fn an_iterator_yields_each_event_once_through_a_leader_stop_and_its_own_restart(
     // The consumer crashes before storing this batch.
     first.next().unwrap().unwrap();
     drop(first);
-    writer.call(&Request::Push(100)).unwrap();
+    writer.push(100).unwrap();
 
     for batch in consumer(&cluster, Start::After(stored.parse().unwrap())).stop_at_head() {
         seen.extend(numbers(&batch.unwrap()));
@@ -123,14 +171,14 @@ fn an_iterator_yields_each_event_once_through_a_leader_stop_and_its_own_restart(
 fn an_iterator_reports_trimmed_events_and_resumes_where_it_is_told() {
     let cluster = start(1);
     let mut writer = client(&cluster);
-    writer.call(&Request::Push(1)).unwrap();
+    writer.push(1).unwrap();
     let oldest = consumer(&cluster, Start::Outbox)
         .next()
         .unwrap()
         .unwrap()
         .cursor;
-    writer.call(&Request::Ack(oldest)).unwrap();
-    writer.call(&Request::Push(1)).unwrap();
+    writer.ack(oldest).unwrap();
+    writer.push(1).unwrap();
 
     let mut late = consumer(&cluster, Start::After(Cursor::default()));
     assert_eq!(late.next(), Some(Err(FeedError::Trimmed { oldest })));
@@ -147,8 +195,8 @@ fn an_iterator_continues_after_failed_calls() {
     };
     cluster.stop(0);
 
-    let client = Client::<Numbers>::connect(&options).unwrap();
-    let mut consumer = Consumer::new(client, Start::Outbox, Request::Events, page).stop_at_head();
+    let client = NumbersClient::connect(&options).unwrap();
+    let mut consumer = Consumer::new(client, Start::Outbox, NumbersClient::read).stop_at_head();
     for _ in 0..2 {
         assert!(matches!(consumer.next(), Some(Err(FeedError::Call(_)))));
     }
@@ -164,24 +212,20 @@ fn outbox_streams_take_over_from_each_other_through_a_leader_stop() {
         .build()
         .unwrap();
     let _context = runtime.enter();
-    let client = AsyncClient::<Numbers>::connect(&options).unwrap();
+    let client = AsyncNumbersClient::connect(&options).unwrap();
     let worker = || {
-        let client = AsyncClient::<Numbers>::connect(&options).unwrap();
-        AsyncConsumer::new(client, Start::Outbox, Request::Events, page)
+        let client = AsyncNumbersClient::connect(&options).unwrap();
+        AsyncConsumer::new(client, Start::Outbox, AsyncNumbersClient::read)
             .poll_interval(POLL_INTERVAL)
     };
-    let next = |worker: &mut AsyncConsumer<Numbers, u64>| {
-        runtime.block_on(worker.next()).unwrap().unwrap()
-    };
-    let call = |request| runtime.block_on(client.call(&request)).unwrap();
-    call(Request::Push(600));
+    let next = |worker: &mut AsyncConsumer<u64>| runtime.block_on(worker.next()).unwrap().unwrap();
+    let push = |count| runtime.block_on(client.push(count)).unwrap();
+    let ack = |cursor| runtime.block_on(client.ack(cursor)).unwrap();
+    push(600);
 
     // The first worker acknowledges one batch, and stalls on the second.
     let mut first = worker();
-    assert_eq!(
-        call(Request::Ack(next(&mut first).cursor)),
-        Reply::Backlog(344)
-    );
+    assert_eq!(ack(next(&mut first).cursor), 344);
     let unacknowledged = next(&mut first);
     cluster.stop(cluster.leader());
 
@@ -190,13 +234,13 @@ fn outbox_streams_take_over_from_each_other_through_a_leader_stop() {
     let last = next(&mut second);
     assert_eq!(numbers(&last), Vec::from_iter(513..=600));
     // This acknowledgement covers two pages, so it has to be repeated.
-    assert_eq!(call(Request::Ack(last.cursor)), Reply::Backlog(88));
-    assert_eq!(call(Request::Ack(last.cursor)), Reply::Backlog(0));
+    assert_eq!(ack(last.cursor), 88);
+    assert_eq!(ack(last.cursor), 0);
 
     // The first worker finds its events trimmed, and waits for the next one in a task.
-    assert_eq!(call(Request::Ack(unacknowledged.cursor)), Reply::Backlog(0));
+    assert_eq!(ack(unacknowledged.cursor), 0);
     let waiting = runtime.spawn(async move { tokio::time::timeout(GUARD, first.next()).await });
-    call(Request::Push(1));
+    push(1);
     let batch = runtime.block_on(waiting).unwrap().unwrap();
     assert_eq!(numbers(&batch.unwrap().unwrap()), [601]);
 }
@@ -204,7 +248,7 @@ fn outbox_streams_take_over_from_each_other_through_a_leader_stop() {
 #[test]
 fn a_stream_loses_nothing_if_its_futures_are_dropped() {
     let cluster = start(1);
-    client(&cluster).call(&Request::Push(600)).unwrap();
+    client(&cluster).push(600).unwrap();
 
     Builder::new_multi_thread()
         .worker_threads(2)
@@ -212,9 +256,9 @@ fn a_stream_loses_nothing_if_its_futures_are_dropped() {
         .build()
         .unwrap()
         .block_on(async {
-            let client = AsyncClient::<Numbers>::connect(&cluster.options()).unwrap();
+            let client = AsyncNumbersClient::connect(&cluster.options()).unwrap();
             let mut stream =
-                AsyncConsumer::new(client, Start::Outbox, Request::Events, page).stop_at_head();
+                AsyncConsumer::new(client, Start::Outbox, AsyncNumbersClient::read).stop_at_head();
             let mut seen = Vec::new();
             loop {
                 // Each future is polled only once.
@@ -254,8 +298,8 @@ fn polling_consumers_do_not_sync_the_disks() {
 
     let mut iterator = consumer(&cluster, Start::After(Cursor::default()));
     let iterating = std::thread::spawn(move || iterator.next());
-    let shared = AsyncClient::<Numbers>::connect(&cluster.options()).unwrap();
-    let mut stream = AsyncConsumer::new(shared, Start::Outbox, Request::Events, page)
+    let shared = AsyncNumbersClient::connect(&cluster.options()).unwrap();
+    let mut stream = AsyncConsumer::new(shared, Start::Outbox, AsyncNumbersClient::read)
         .poll_interval(POLL_INTERVAL);
     let streaming = runtime.spawn(async move { stream.next().await });
 
@@ -268,7 +312,7 @@ fn polling_consumers_do_not_sync_the_disks() {
         "{syncs} syncs on each node for {polls} polls"
     );
 
-    client(&cluster).call(&Request::Push(1)).unwrap();
+    client(&cluster).push(1).unwrap();
     assert_eq!(numbers(&iterating.join().unwrap().unwrap().unwrap()), [1]);
     assert_eq!(
         numbers(&runtime.block_on(streaming).unwrap().unwrap().unwrap()),

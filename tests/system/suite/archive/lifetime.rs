@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use hovercraft::Client;
 use hovercraft::feed::{Consumer, Cursor, Page, Start};
+use hovercraft::{CallError, Client};
 use hovercraft_config::ClusterConfig;
 use r2p2::Address;
 use serde_json::json;
@@ -87,7 +87,7 @@ fn clients_and_tools_outlive_a_rotation_an_upgrade_and_all_nodes() {
     // Every order was delivered once, and the service still accepts the mailer's acknowledgements.
     let ordered = writer.finish();
     let mut operator = Client::<Shop>::connect(&site.nodes.config.client_options()).unwrap();
-    let mut read = |after| page(operator.call(&Request::Events(after)).unwrap()).unwrap();
+    let mut read = |after| read_page(&mut operator, after).unwrap();
     let mut end = Cursor::default();
     until("the outbox has been trimmed to the last order", || {
         if let Page::Trimmed { oldest } = read(Cursor::default()) {
@@ -160,10 +160,10 @@ fn restart_nodes(site: &mut Site) {
     }
 }
 
-fn page(reply: Reply) -> Option<Page<Change>> {
-    match reply {
-        Reply::Page(page) => Some(page),
-        Reply::Done => None,
+fn read_page(client: &mut Client<Shop>, after: Cursor) -> Result<Page<Change>, CallError> {
+    match client.call(&Request::Events(after))? {
+        Reply::Page(page) => Ok(page),
+        Reply::Done => panic!("the reply has no page"),
     }
 }
 
@@ -183,7 +183,7 @@ fn start_writer(mut client: Client<Shop>) -> Routine<String> {
 
 /// Drains the outbox. Collects the items.
 fn start_mailer(client: Client<Shop>) -> Routine<String> {
-    let mut consumer = Consumer::new(client, Start::Outbox, Request::Events, page).stop_at_head();
+    let mut consumer = Consumer::new(client, Start::Outbox, read_page).stop_at_head();
     Routine::start(move || {
         let Some(batch) = consumer.next().transpose().unwrap() else {
             return Vec::new();

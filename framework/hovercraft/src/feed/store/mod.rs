@@ -39,9 +39,10 @@ const ENDS_KEY: u8 = 0;
 
 /// An ordered log of events in a service's state, which consumers read by [`Cursor`].
 ///
-/// A feed is built on [tables](Table), so it can outgrow memory, counts against the quota, and is
-/// rolled back by a failed [transaction](crate::Context::transaction). It grows until the service
-/// calls [`trim`](Self::trim) or [`keep`](Self::keep).
+/// A feed is built on [tables](Table), so it can outgrow memory and counts against the quota. Like
+/// a table, and unlike the service's other fields, it's rolled back when a method returns `Err` or
+/// a [transaction](crate::Context::transaction) fails. It grows until the service calls
+/// [`trim`](Self::trim) or [`keep`](Self::keep).
 ///
 /// Cursors hash the encoded events, so their encoding must be stable. Make `T` an enum, since later
 /// versions of the service can append variants but can't add fields. For the same reason, `T` must
@@ -159,7 +160,7 @@ impl<T: Message> Feed<T> {
     /// of the last event that has been deleted so far.
     ///
     /// One call is enough for a [`Page`], unless the feed still stores events that a pre-release
-    /// build trimmed without deleting, which go first. To trim a larger backlog, repeat the request
+    /// build trimmed without deleting, which go first. To trim a larger backlog, repeat the write
     /// until it returns `to`, or the same cursor twice. The limit keeps each write short.
     ///
     /// A cursor that is already trimmed or from another history removes no event.
