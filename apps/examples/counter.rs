@@ -3,49 +3,31 @@
 //!
 //! `cargo run --release --example counter`
 //!
-//! All the library needs is a [`Service`] and a configuration shared by nodes and clients. To stay
+//! All the library needs is a service and a configuration shared by nodes and clients. To stay
 //! self-contained, this example runs the nodes as threads on free local ports, and keeps the
 //! cluster key in a temporary directory.
 
 use std::error::Error;
 use std::time::Duration;
 
-use hovercraft::client::Client;
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
-use hovercraft::{Class, Context, Node, NodeId, QueryContext, Service};
+use hovercraft::{Node, NodeId};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
-struct Counter(u64);
-
-#[derive(Serialize, Deserialize)]
-enum Request {
-    Get,
-    Add(u64),
+struct Counter {
+    count: u64,
 }
 
-impl Service for Counter {
-    type Request = Request;
-    type Reply = u64;
-    type Event = ();
-
-    fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Get) {
-            Class::Read
-        } else {
-            Class::Write
-        }
+#[hovercraft::service]
+impl Counter {
+    pub fn get(&self) -> u64 {
+        self.count
     }
 
-    fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u64 {
-        if let Request::Add(amount) = request {
-            self.0 = self.0.saturating_add(amount);
-        }
-        self.0
-    }
-
-    fn query(&self, _: Request, _: &QueryContext) -> u64 {
-        self.0
+    pub fn add(&mut self, amount: u64) -> u64 {
+        self.count = self.count.saturating_add(amount);
+        self.count
     }
 }
 
@@ -69,19 +51,18 @@ fn run(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
         .collect::<Result<Vec<_>, _>>()?;
     hovercraft::init(config, Duration::from_secs(10))?;
 
-    let options = config.client_options();
-    let mut client = Client::<Counter>::connect(&options)?;
+    let mut counter = CounterClient::connect(&config.client_options())?;
     for _ in 0..3 {
-        println!("increment: {}", client.call(&Request::Add(1))?);
+        println!("increment: {}", counter.add(1)?);
     }
-    println!("read: {}", client.call(&Request::Get)?);
+    println!("read: {}", counter.get()?);
 
     if let Some(leader) = nodes.iter().position(Node::is_leader) {
         println!("stopping the leader, {}", nodes[leader].id());
         nodes.remove(leader).blocking_shutdown()?;
     }
 
-    println!("increment: {}", client.call(&Request::Add(1))?);
-    println!("read: {}", client.call(&Request::Get)?);
+    println!("increment: {}", counter.add(1)?);
+    println!("read: {}", counter.get()?);
     Ok(())
 }

@@ -3,14 +3,14 @@
 //!
 //! ```console
 //! $ cargo run --release --example lease_lock -- up
-//! $ cargo run --release --example lease_lock -- call '{"Acquire": 7}'
+//! $ cargo run --release --example lease_lock -- call acquire 7
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hovercraft::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
+use hovercraft::{ClientId, Context, SessionEnd};
 use serde::{Deserialize, Serialize};
 
 /// How long a holder keeps a lock without renewing it.
@@ -41,13 +41,6 @@ impl Lock {
     }
 }
 
-#[derive(Serialize, Deserialize)]
-enum Request {
-    Acquire(u16),
-    Release(u16),
-    Token(u16),
-}
-
 /// The event that tells a client it now holds a lock.
 #[derive(Serialize, Deserialize)]
 struct Granted {
@@ -55,7 +48,78 @@ struct Granted {
     token: u64,
 }
 
+#[hovercraft::service]
 impl Locks {
+    type Event = Granted;
+
+    /// Renews the lease if the caller holds the lock, and queues the caller otherwise.
+    ///
+    /// Returns the fencing token if the caller holds the lock afterwards. A caller without its own
+    /// session can neither hold a lock nor queue for one.
+    pub fn acquire(&mut self, number: u16, context: &mut Context<'_, Granted>) -> Option<u64> {
+        let client = context.client()?;
+
+        // Timers can be late, and a holder must not renew a lease that has already ended.
+        if context.is_timer_overdue(number.into()) {
+            context.cancel_timer(number.into());
+            self.end_lease(number, context);
+        }
+
+        let lock = self.held.entry(number).or_default();
+        if lock.token_of(client).is_some() {
+            renew_lease(number, context);
+        } else if !lock.queue.contains(&client) {
+            lock.queue.push_back(client);
+            if lock.queue.len() == 1 {
+                self.grant(number, context);
+            }
+        }
+
+        self.held.get(&number)?.token_of(client)
+    }
+
+    /// Releases the lock, or stops waiting for it.
+    pub fn release(&mut self, number: u16, context: &mut Context<'_, Granted>) {
+        let (Some(client), Some(lock)) = (context.client(), self.held.get_mut(&number)) else {
+            return;
+        };
+
+        let was_holder = lock.queue[0] == client;
+        lock.queue.retain(|other| *other != client);
+        if was_holder {
+            self.grant(number, context);
+        }
+    }
+
+    /// Returns the fencing token of the lock's holder.
+    pub fn token(&self, number: u16) -> Option<u64> {
+        self.held.get(&number)?.token
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_, Granted>) {
+        self.end_lease(id as u16, context);
+    }
+
+    /// Only removes waiting clients, because a partitioned holder may still rely on its lease.
+    fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context<'_, Granted>) {
+        for lock in self.held.values_mut() {
+            if lock.queue[0] != client {
+                lock.queue.retain(|other| *other != client);
+            }
+        }
+    }
+
+    fn end_lease(&mut self, number: u16, context: &mut Context<'_, Granted>) {
+        // If there's no token, we were only waiting out an earlier timeline's leases, and the first
+        // client hasn't had its turn yet.
+        if let Some(lock) = self.held.get_mut(&number)
+            && lock.token.is_some()
+        {
+            lock.queue.pop_front();
+        }
+        self.grant(number, context);
+    }
+
     /// Grants a lock to the first client in its queue, or frees it if nobody is waiting.
     fn grant(&mut self, number: u16, context: &mut Context<'_, Granted>) {
         let lock = match self.held.get_mut(&number) {
@@ -90,45 +154,6 @@ impl Locks {
         context.send(lock.queue[0], &granted);
         renew_lease(number, context);
     }
-
-    /// Renews the lease if `client` holds the lock, and queues it otherwise. Returns its token if
-    /// it holds the lock afterwards.
-    fn acquire(
-        &mut self,
-        number: u16,
-        client: ClientId,
-        context: &mut Context<'_, Granted>,
-    ) -> Option<u64> {
-        // Timers can be late, and a holder must not renew a lease that has already ended.
-        if context.is_timer_overdue(number.into()) {
-            context.cancel_timer(number.into());
-            self.timer(number.into(), context);
-        }
-
-        let lock = self.held.entry(number).or_default();
-        if lock.token_of(client).is_some() {
-            renew_lease(number, context);
-        } else if !lock.queue.contains(&client) {
-            lock.queue.push_back(client);
-            if lock.queue.len() == 1 {
-                self.grant(number, context);
-            }
-        }
-
-        self.held.get(&number)?.token_of(client)
-    }
-
-    fn release(&mut self, number: u16, client: ClientId, context: &mut Context<'_, Granted>) {
-        let Some(lock) = self.held.get_mut(&number) else {
-            return;
-        };
-
-        let was_holder = lock.queue[0] == client;
-        lock.queue.retain(|other| *other != client);
-        if was_holder {
-            self.grant(number, context);
-        }
-    }
 }
 
 fn renew_lease(number: u16, context: &mut Context<'_, Granted>) {
@@ -137,78 +162,22 @@ fn renew_lease(number: u16, context: &mut Context<'_, Granted>) {
         .expect("there are more timers than locks");
 }
 
-impl Service for Locks {
-    type Request = Request;
-    /// The holder's fencing token. It's `None` for a client that must wait, and for a caller
-    /// without its own session, which can neither hold a lock nor queue for one.
-    type Reply = Option<u64>;
-    type Event = Granted;
-
-    fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Token(_)) {
-            Class::Read
-        } else {
-            Class::Write
-        }
-    }
-
-    fn apply(&mut self, request: Request, context: &mut Context<'_, Granted>) -> Option<u64> {
-        let client = context.client()?;
-        match request {
-            Request::Acquire(number) => self.acquire(number, client, context),
-            Request::Release(number) => {
-                self.release(number, client, context);
-                None
-            }
-            Request::Token(_) => self.query(request, context),
-        }
-    }
-
-    fn query(&self, request: Request, _: &QueryContext) -> Option<u64> {
-        let Request::Token(number) = request else {
-            return None;
-        };
-        self.held.get(&number)?.token
-    }
-
-    fn timer(&mut self, id: u64, context: &mut Context<'_, Granted>) {
-        let number = id as u16;
-        // The holder's lease has expired. If there's no token, we were only waiting out an earlier
-        // timeline's leases, and the first client hasn't had its turn yet.
-        if let Some(lock) = self.held.get_mut(&number)
-            && lock.token.is_some()
-        {
-            lock.queue.pop_front();
-        }
-        self.grant(number, context);
-    }
-
-    /// Only removes waiting clients, because a partitioned holder may still rely on its lease.
-    fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context<'_, Granted>) {
-        for lock in self.held.values_mut() {
-            if lock.queue[0] != client {
-                lock.queue.retain(|other| *other != client);
-            }
-        }
-    }
-}
-
 fn main() -> ExitCode {
     hovercraft::main("lease_lock", Locks::default)
 }
 
 #[test]
 fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
-    let mut locks = hovercraft::testing::Harness::new(Locks::default);
+    let mut locks = LocksClient::from(hovercraft::testing::Harness::new(Locks::default));
     let ada = locks.connect();
     let bob = locks.connect();
 
     // A new cluster first waits out any leases granted by a predecessor.
-    assert_eq!(locks.call_from(ada, &Request::Acquire(7)), Ok(None));
+    assert_eq!(locks.in_session(ada).acquire(7), Ok(None));
     locks.advance(LEASE);
     let first = locks.events(ada).pop().expect("ada has the lock");
 
-    assert_eq!(locks.call_from(bob, &Request::Acquire(7)), Ok(None));
+    assert_eq!(locks.in_session(bob).acquire(7), Ok(None));
     locks.expire(ada);
     assert!(
         locks.events(bob).is_empty(),
@@ -222,14 +191,14 @@ fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
 
 #[test]
 fn a_lease_cannot_be_renewed_while_its_timer_is_late() {
-    let mut locks = hovercraft::testing::Harness::new(Locks::default);
+    let mut locks = LocksClient::from(hovercraft::testing::Harness::new(Locks::default));
     let bob = locks.connect();
     locks.advance(LEASE);
-    assert!(locks.call(&Request::Acquire(7)).unwrap().is_some());
-    assert_eq!(locks.call_from(bob, &Request::Acquire(7)), Ok(None));
+    assert!(locks.acquire(7).unwrap().is_some());
+    assert_eq!(locks.in_session(bob).acquire(7), Ok(None));
 
     locks.advance(LEASE);
-    assert_eq!(locks.call(&Request::Acquire(7)), Ok(None));
+    assert_eq!(locks.acquire(7), Ok(None));
     assert_eq!(locks.events(bob).len(), 1);
 }
 

@@ -6,7 +6,7 @@
 //! $ cargo run --release --example ledger -- up --data ./data --dir ./run
 //! $ cargo run --release --example ledger -- follow ./run/default.toml
 //! $ cargo run --release --example ledger -- call --config ./run/default.toml \
-//!     '{"Open": ["67e55044-10b1-426f-9247-bb680e5fe0c8", 100]}'
+//!     open account=67e55044-10b1-426f-9247-bb680e5fe0c8 amount=100
 //! ```
 
 use std::process::ExitCode;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use hovercraft::feed::{Consumer, Cursor, FeedError, Page, Start};
 use hovercraft::service::BoxError;
-use hovercraft::{Class, Client, ClusterConfig, Context, Feed, QueryContext, Service, Table};
+use hovercraft::{ClusterConfig, Context, Feed, Table};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -37,12 +37,12 @@ struct Ledger {
     changes: Feed<Change>,
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 enum Change {
     Transferred { from: Uuid, to: Uuid, amount: u64 },
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Transfer {
     from: Uuid,
     to: Uuid,
@@ -52,28 +52,10 @@ struct Transfer {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Request {
-    /// Opens an account with an initial balance.
-    Open(Uuid, u32),
-    /// Sets money aside until it's captured or the hold expires.
-    Hold(Uuid, u32),
-    /// Transfers the held money to an account.
-    Capture { hold: u64, to: Uuid },
-    /// Returns an account's balance and a page of its transfers.
-    Statement { account: Uuid, after: Option<u64> },
-    /// Reads the feed after a cursor.
-    Changes(Cursor),
-}
-
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum Reply {
-    Done,
-    Held(u64),
-    Statement {
-        balance: u64,
-        transfers: Vec<(u64, Transfer)>,
-    },
-    Changes(Page<Change>),
+struct Statement {
+    balance: u64,
+    /// The transfers, each with its number.
+    transfers: Vec<(u64, Transfer)>,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -85,30 +67,24 @@ enum Error {
     Busy,
 }
 
+#[hovercraft::service]
 impl Ledger {
-    fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Reply, Error> {
-        match request {
-            Request::Open(account, amount) => self.open(account, amount.into()),
-            Request::Hold(account, amount) => self.hold(account, amount.into(), context),
-            Request::Capture { hold, to } => self.capture(hold, to, context),
-            Request::Statement { .. } | Request::Changes(_) => self.query(request, context),
-        }
-    }
-
-    fn open(&mut self, account: Uuid, amount: u64) -> Result<Reply, Error> {
+    /// Opens an account with an initial balance.
+    pub fn open(&mut self, account: Uuid, amount: u32) -> Result<(), Error> {
         if self.balances.contains(&account) {
             return Err(Error::Exists);
         }
-        self.balances.put(&account, &amount);
-        Ok(Reply::Done)
+        self.balances.put(&account, &u64::from(amount));
+        Ok(())
     }
 
-    fn hold(
+    /// Sets money aside until it's captured or the hold expires, and returns the hold's id.
+    pub fn hold(
         &mut self,
         account: Uuid,
         amount: u64,
         context: &mut Context<'_>,
-    ) -> Result<Reply, Error> {
+    ) -> Result<u64, Error> {
         let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
         let remaining = balance.checked_sub(amount).ok_or(Error::Insufficient)?;
         self.balances.put(&account, &remaining);
@@ -117,10 +93,13 @@ impl Ledger {
         let expiry = context.now() + HOLD_FOR;
         self.holds.put(&hold, &(account, amount));
         context.set_timer(hold, expiry).map_err(|_| Error::Busy)?;
-        Ok(Reply::Held(hold))
+        Ok(hold)
     }
 
-    fn capture(&mut self, hold: u64, to: Uuid, context: &mut Context<'_>) -> Result<Reply, Error> {
+    /// Transfers the held money to an account.
+    // Pending payments can't add much data, since new holds are rejected over the quota.
+    #[over_quota]
+    pub fn capture(&mut self, hold: u64, to: Uuid, context: &mut Context<'_>) -> Result<(), Error> {
         // Timers can be late, so an expired hold may still be here. Its timer returns the money.
         if context.is_timer_overdue(hold) {
             return Err(Error::NoHold);
@@ -128,7 +107,7 @@ impl Ledger {
 
         let (from, amount) = self.holds.delete(&hold).ok_or(Error::NoHold)?;
         context.cancel_timer(hold);
-        // If this fails, the transaction restores the hold and its timer.
+        // If this fails, the rollback restores the hold and its timer.
         self.credit(to, amount)?;
 
         let number = self.transfers.len();
@@ -146,10 +125,11 @@ impl Ledger {
             .push(Change::Transferred { from, to, amount }, context)
             .expect("the event is small");
         self.changes.keep(FEED_BYTES);
-        Ok(Reply::Done)
+        Ok(())
     }
 
-    fn statement(&self, account: Uuid, after: Option<u64>) -> Result<Reply, Error> {
+    /// Returns an account's balance, and a page of its transfers after the given number.
+    pub fn statement(&self, account: Uuid, after: Option<u64>) -> Result<Statement, Error> {
         let page = self
             .by_account
             .with_prefix(&account)
@@ -167,58 +147,41 @@ impl Ledger {
             .collect();
 
         let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
-        Ok(Reply::Statement { balance, transfers })
+        Ok(Statement { balance, transfers })
     }
 
-    fn credit(&mut self, account: Uuid, amount: u64) -> Result<(), Error> {
-        let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
-        self.balances.put(&account, &(balance + amount));
-        Ok(())
-    }
-}
-
-impl Service for Ledger {
-    type Request = Request;
-    type Reply = Result<Reply, Error>;
-    type Event = ();
-
-    fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Statement { .. } | Request::Changes(_)) {
-            Class::Read
-        } else {
-            Class::Write
-        }
+    /// Returns the sum of all balances and holds.
+    pub fn total(&self) -> u64 {
+        let available: u64 = self.balances.iter().map(|(_, balance)| balance).sum();
+        let held: u64 = self.holds.iter().map(|(_, (_, amount))| amount).sum();
+        available + held
     }
 
-    /// Lets pending payments complete. They can't add much data, since new holds are rejected.
-    fn allow_over_quota(request: &Request) -> bool {
-        matches!(request, Request::Capture { .. })
+    /// Reads the feed of transfers after a cursor.
+    pub fn changes(&self, after: Cursor) -> Page<Change> {
+        self.changes.read(after)
     }
 
-    fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
-        context.transaction(self, |ledger, context| ledger.write(request, context))
-    }
-
-    fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
-        match request {
-            Request::Statement { account, after } => self.statement(account, after),
-            Request::Changes(after) => Ok(Reply::Changes(self.changes.read(after))),
-            _ => Ok(Reply::Done),
-        }
+    /// Lets payments continue while `total` scans the tables.
+    #[read_view(total)]
+    fn view_of_money(&self) -> Option<Self> {
+        Some(Self {
+            balances: self.balances.read_view()?,
+            holds: self.holds.read_view()?,
+            ..Self::default()
+        })
     }
 
     /// Lets the disk read the rows of many queued requests at the same time.
-    fn prefetch(&self, request: &Request) {
-        match request {
-            Request::Open(account, _)
-            | Request::Hold(account, _)
-            | Request::Statement { account, .. } => self.balances.prefetch(account),
-            Request::Capture { hold, to } => {
-                self.holds.prefetch(hold);
-                self.balances.prefetch(to);
-            }
-            Request::Changes(_) => {}
-        }
+    #[prefetch(open, hold, statement)]
+    fn prefetch_balance(&self, account: &Uuid) {
+        self.balances.prefetch(account);
+    }
+
+    #[prefetch(capture)]
+    fn prefetch_capture(&self, hold: &u64, to: &Uuid) {
+        self.holds.prefetch(hold);
+        self.balances.prefetch(to);
     }
 
     /// Holds that expire together are neighbors in their table, so reading them is cheap. Their
@@ -235,20 +198,19 @@ impl Service for Ledger {
                 .expect("no account is ever closed");
         }
     }
+
+    fn credit(&mut self, account: Uuid, amount: u64) -> Result<(), Error> {
+        let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
+        self.balances.put(&account, &(balance + amount));
+        Ok(())
+    }
 }
 
 /// Prints the transfers retained in the feed, then each new one as it happens.
 fn follow(config: &str) -> Result<(), BoxError> {
-    let client = Client::<Ledger>::connect(&ClusterConfig::load(config)?.client_options())?;
-    let mut consumer = Consumer::new(
-        client,
-        Start::After(Cursor::default()),
-        Request::Changes,
-        |reply| match reply {
-            Ok(Reply::Changes(page)) => Some(page),
-            _ => None,
-        },
-    );
+    let ledger = LedgerClient::connect(&ClusterConfig::load(config)?.client_options())?;
+    let start = Start::After(Cursor::default());
+    let mut consumer = Consumer::new(ledger, start, LedgerClient::changes);
 
     while let Some(batch) = consumer.next() {
         match batch {
@@ -288,29 +250,29 @@ mod tests {
 
     const ADA: Uuid = Uuid::from_u128(1);
 
+    fn ledger_with_ada() -> LedgerClient<Harness<Ledger>> {
+        let mut ledger = LedgerClient::from(Harness::new(Ledger::default));
+        assert_eq!(ledger.open(ADA, 100), Ok(Ok(())));
+        ledger
+    }
+
     #[test]
     fn money_is_conserved_under_faults() {
-        let is_conserved = |ledger: &Ledger| {
-            let available: u64 = ledger.balances.iter().map(|(_, balance)| balance).sum();
-            let held: u64 = ledger.holds.iter().map(|(_, (_, amount))| amount).sum();
-            available + held == 100 * ledger.balances.len()
-        };
-
         simulator::check(Ledger::default)
-            .invariant(is_conserved)
+            .invariant(|ledger| ledger.total() == 100 * ledger.balances.len())
             .invariant(|ledger| ledger.changes.head().number() == ledger.transfers.len())
             .requests(|rng, client| {
                 let account = Uuid::from_u128(rng.random_range(0..4));
-                let last_reply = client.last_reply::<Result<Reply, Error>>();
-                match (last_reply, rng.random_range(0..4)) {
-                    (Some(Ok(Reply::Held(hold))), 0..3) => Request::Capture { hold, to: account },
+                match (client.last_reply::<LedgerReply>(), rng.random_range(0..8)) {
+                    (Some(LedgerReply::Hold(Ok(hold))), 0..6) => {
+                        LedgerRequest::capture(hold, account)
+                    }
                     // Never open account 0, so that some captures fail halfway.
-                    (_, 0) => Request::Open(account.max(ADA), 100),
-                    (_, 1) => Request::Statement {
-                        account,
-                        after: None,
-                    },
-                    _ => Request::Hold(account, rng.random_range(1..20)),
+                    (_, 0..2) => LedgerRequest::open(account.max(ADA), 100),
+                    (_, 2) => LedgerRequest::statement(account, None),
+                    (_, 3) => LedgerRequest::total(),
+                    (_, 4) => LedgerRequest::changes(Cursor::default()),
+                    _ => LedgerRequest::hold(account, rng.random_range(1..20)),
                 }
             })
             .runs(prerequisites::sample_size(20, 5));
@@ -318,61 +280,38 @@ mod tests {
 
     #[test]
     fn a_failed_capture_keeps_its_hold_and_a_statement_has_pages() {
-        let mut ledger = Harness::new(Ledger::default);
-        assert_eq!(
-            ledger.call(&Request::Open(ADA, 100)).unwrap(),
-            Ok(Reply::Done)
-        );
-
+        let mut ledger = ledger_with_ada();
         for _ in 0..60 {
-            let Ok(Reply::Held(hold)) = ledger.call(&Request::Hold(ADA, 1)).unwrap() else {
-                panic!("no hold")
-            };
-
-            let to = Uuid::nil();
-            let reply = ledger.call(&Request::Capture { hold, to }).unwrap();
-            assert_eq!(reply, Err(Error::NoAccount));
+            let hold = ledger.hold(ADA, 1).unwrap().unwrap();
+            assert_eq!(ledger.capture(hold, Uuid::nil()), Ok(Err(Error::NoAccount)));
             assert!(ledger.next_timer().is_some());
 
-            assert_eq!(
-                ledger.call(&Request::Capture { hold, to: ADA }).unwrap(),
-                Ok(Reply::Done)
-            );
+            assert_eq!(ledger.capture(hold, ADA), Ok(Ok(())));
             assert_eq!(ledger.next_timer(), None);
         }
 
-        let request = Request::Statement {
-            account: ADA,
-            after: Some(49),
-        };
-        let Ok(Reply::Statement { transfers, .. }) = ledger.call(&request).unwrap() else {
-            panic!("no statement")
-        };
+        let Statement { transfers, .. } = ledger.statement(ADA, Some(49)).unwrap().unwrap();
         assert!(transfers.iter().map(|(number, _)| *number).eq(50..60));
     }
 
     #[test]
     fn an_expired_hold_cannot_be_captured_while_its_timer_is_late() {
-        let mut ledger = Harness::new(Ledger::default);
-        ledger.call(&Request::Open(ADA, 100)).unwrap().unwrap();
-        let Ok(Reply::Held(hold)) = ledger.call(&Request::Hold(ADA, 30)).unwrap() else {
-            panic!("no hold")
-        };
+        let mut ledger = ledger_with_ada();
+        let hold = ledger.hold(ADA, 30).unwrap().unwrap();
 
         ledger.advance(HOLD_FOR);
-        let reply = ledger.call(&Request::Capture { hold, to: ADA }).unwrap();
-        assert_eq!(reply, Err(Error::NoHold));
+        assert_eq!(ledger.capture(hold, ADA), Ok(Err(Error::NoHold)));
         assert_eq!(ledger.state().balances.get(&ADA), Some(100));
     }
 
     #[test]
     fn a_hold_expires_even_after_a_restart() {
-        let mut ledger = Harness::new(Ledger::default);
-        ledger.call(&Request::Open(ADA, 100)).unwrap().unwrap();
-        ledger.call(&Request::Hold(ADA, 30)).unwrap().unwrap();
+        let mut ledger = ledger_with_ada();
+        ledger.hold(ADA, 30).unwrap().unwrap();
 
         ledger.restart();
         assert_eq!(ledger.state().balances.get(&ADA), Some(70));
+        assert_eq!(ledger.total(), Ok(100));
         ledger.advance(HOLD_FOR);
         assert_eq!(ledger.state().balances.get(&ADA), Some(100));
     }

@@ -2,48 +2,30 @@
 //!
 //! ```console
 //! $ cargo run --release --example order_book -- up
-//! $ cargo run --release --example order_book -- call '{"Sell": {"price": 101, "quantity": 5}}'
+//! $ cargo run --release --example order_book -- call sell price=101 quantity=5
 //! $ cargo run --release --example order_book -- demo
 //! ```
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use hovercraft::{Class, Context, QueryContext, Service};
+use hovercraft::Context;
 use serde::{Deserialize, Serialize};
 
 /// The quantities of open orders, keyed by price and id. Bid prices are negated, so the best order
 /// sorts first on both sides.
 type Side = BTreeMap<(i64, u64), u32>;
 
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Book {
     bids: Side,
     asks: Side,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Request {
-    Buy {
-        price: u32,
-        quantity: u32,
-    },
-    Sell {
-        price: u32,
-        quantity: u32,
-    },
-    Cancel {
-        id: u64,
-    },
-    /// Returns the best bid and ask.
-    Quote,
-}
-
-#[derive(PartialEq, Debug, Serialize, Deserialize)]
-enum Reply {
-    Placed { id: u64, fills: Vec<Fill> },
-    Cancelled(bool),
-    Quote { bid: Option<u32>, ask: Option<u32> },
+#[derive(Serialize, Deserialize)]
+struct Placed {
+    id: u64,
+    fills: Vec<Fill>,
 }
 
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
@@ -53,15 +35,52 @@ struct Fill {
     quantity: u32,
 }
 
+#[derive(Serialize, Deserialize)]
+struct Quote {
+    bid: Option<u32>,
+    ask: Option<u32>,
+}
+
 #[derive(Clone, Copy)]
 enum Direction {
     Buy,
     Sell,
 }
 
+#[hovercraft::service]
 impl Book {
+    /// Places an order to buy at `price` or less.
+    pub fn buy(&mut self, price: u32, quantity: u32, context: &mut Context<'_>) -> Placed {
+        self.place(context.token(), Direction::Buy, price, quantity)
+    }
+
+    /// Places an order to sell at `price` or more.
+    pub fn sell(&mut self, price: u32, quantity: u32, context: &mut Context<'_>) -> Placed {
+        self.place(context.token(), Direction::Sell, price, quantity)
+    }
+
+    /// Cancels an order, and returns whether it was still open.
+    pub fn cancel(&mut self, id: u64) -> bool {
+        let orders_before = self.bids.len() + self.asks.len();
+        self.bids.retain(|(_, order), _| *order != id);
+        self.asks.retain(|(_, order), _| *order != id);
+        self.bids.len() + self.asks.len() < orders_before
+    }
+
+    /// Returns the best bid and ask.
+    pub fn quote(&self) -> Quote {
+        let best_price = |side: &Side| {
+            let (price, _) = side.keys().next()?;
+            Some(price.unsigned_abs() as u32)
+        };
+        Quote {
+            bid: best_price(&self.bids),
+            ask: best_price(&self.asks),
+        }
+    }
+
     /// Matches an order against the opposite side, and leaves any remainder in the book.
-    fn place(&mut self, id: u64, direction: Direction, price: u32, mut quantity: u32) -> Reply {
+    fn place(&mut self, id: u64, direction: Direction, price: u32, mut quantity: u32) -> Placed {
         let (same_side, opposite_side, signed_price) = match direction {
             Direction::Buy => (&mut self.bids, &mut self.asks, -i64::from(price)),
             Direction::Sell => (&mut self.asks, &mut self.bids, i64::from(price)),
@@ -95,53 +114,7 @@ impl Book {
         if quantity > 0 {
             same_side.insert((signed_price, id), quantity);
         }
-        Reply::Placed { id, fills }
-    }
-
-    /// Returns whether the order was still open.
-    fn cancel(&mut self, id: u64) -> bool {
-        let orders_before = self.bids.len() + self.asks.len();
-        self.bids.retain(|(_, order), _| *order != id);
-        self.asks.retain(|(_, order), _| *order != id);
-        self.bids.len() + self.asks.len() < orders_before
-    }
-}
-
-impl Service for Book {
-    type Request = Request;
-    type Reply = Reply;
-    type Event = ();
-
-    fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Quote) {
-            Class::Read
-        } else {
-            Class::Write
-        }
-    }
-
-    fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
-        match request {
-            Request::Buy { price, quantity } => {
-                self.place(context.token(), Direction::Buy, price, quantity)
-            }
-            Request::Sell { price, quantity } => {
-                self.place(context.token(), Direction::Sell, price, quantity)
-            }
-            Request::Cancel { id } => Reply::Cancelled(self.cancel(id)),
-            Request::Quote => self.query(request, context),
-        }
-    }
-
-    fn query(&self, _: Request, _: &QueryContext) -> Reply {
-        let best_price = |side: &Side| {
-            let (price, _) = side.keys().next()?;
-            Some(price.unsigned_abs() as u32)
-        };
-        Reply::Quote {
-            bid: best_price(&self.bids),
-            ask: best_price(&self.asks),
-        }
+        Placed { id, fills }
     }
 }
 
@@ -169,39 +142,26 @@ mod tests {
 
     #[test]
     fn the_best_price_and_then_the_oldest_order_matches_first() {
-        let mut book = Harness::new(Book::default);
-        let [expensive, older, newer] = [102, 101, 101].map(|price| {
-            let Ok(Reply::Placed { id, .. }) = book.call(&Request::Sell { price, quantity: 5 })
-            else {
-                panic!("no order")
-            };
-            id
-        });
+        let mut book = BookClient::from(Harness::new(Book::default));
+        let [expensive, older, newer] =
+            [102, 101, 101].map(|price| book.sell(price, 5).unwrap().id);
 
-        let mut buy = |price, quantity| match book.call(&Request::Buy { price, quantity }) {
-            Ok(Reply::Placed { fills, .. }) => fills,
-            other => panic!("{other:?}"),
-        };
         let fill = |order, price, quantity| Fill {
             order,
             price,
             quantity,
         };
         assert_eq!(
-            buy(102, 11),
+            book.buy(102, 11).unwrap().fills,
             [
                 fill(older, 101, 5),
                 fill(newer, 101, 5),
                 fill(expensive, 102, 1)
             ]
         );
-        assert_eq!(buy(100, 1), []);
-        assert_eq!(
-            book.call(&Request::Quote),
-            Ok(Reply::Quote {
-                bid: Some(100),
-                ask: Some(102)
-            })
-        );
+        assert_eq!(book.buy(100, 1).unwrap().fills, []);
+
+        let quote = book.quote().unwrap();
+        assert_eq!((quote.bid, quote.ask), (Some(100), Some(102)));
     }
 }

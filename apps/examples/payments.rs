@@ -2,7 +2,8 @@
 //!
 //! Checking an Ed25519 signature takes about 50 µs, so a single thread manages only 20,000 payments
 //! per second. The accounts are therefore split into partitions, and payments that use different
-//! partitions run in parallel.
+//! partitions run in parallel. A partitioned service implements the [`Service`] trait by hand,
+//! instead of using `#[hovercraft::service]`.
 //!
 //! ```console
 //! $ cargo run --release --example payments -- up

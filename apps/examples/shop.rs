@@ -10,7 +10,7 @@
 //! $ shop key new && shop key client web
 //! $ for n in 1 2 3; do shop serve --id $n --listen 127.0.0.1:808$n & done
 //! $ shop cluster init --config shop.toml
-//! $ shop call --config shop.toml '{"Restock": {"item": "tea", "count": 10}}'
+//! $ shop call --config shop.toml restock item=tea count=10
 //! $ hold=$(curl -X POST localhost:8081/items/tea/holds | jq .hold)
 //! $ curl -X POST localhost:8082/holds/$hold/order -H "Idempotency-Key: order-$hold"
 //! $ curl localhost:8083/items/tea
@@ -32,9 +32,10 @@ use clap::Parser;
 use hovercraft::client::{ActsFor, CallErrorKind, ClientOptions};
 use hovercraft::feed::{AsyncConsumer, Cursor, Entry, Page, Start};
 use hovercraft::node::Role;
-use hovercraft::{App, AsyncClient, CallError, ClusterConfig, Executed, Node, NodeId};
-use hovercraft::{Class, Context, Feed, Metrics, QueryContext, Service, Table};
+use hovercraft::{App, CallError, ClusterConfig, Executed, Node, NodeId, Position};
+use hovercraft::{Context, Feed, Metrics, QueryContext, Table};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -56,28 +57,6 @@ struct Order {
     item: String,
 }
 
-#[derive(Serialize, Deserialize)]
-enum Request {
-    GetStock { item: String },
-    GetOrder { id: u64 },
-    Hold { item: String, seconds: u16 },
-    Order { hold: u64 },
-    // The remaining requests need an operator key.
-    Restock { item: String, count: u32 },
-    ReadOutbox(Cursor),
-    AckOutbox(Cursor),
-}
-
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Reply {
-    Stock(u32),
-    Hold(u64),
-    Order(Order),
-    Outbox(Page<Order>),
-    Acked(Cursor),
-}
-
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Error {
     NotFound,
@@ -86,41 +65,40 @@ enum Error {
     LimitExceeded,
 }
 
+#[hovercraft::service]
 impl Shop {
-    fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Reply, Error> {
-        match request {
-            Request::Hold { item, seconds } => self.hold(item, seconds, context),
-            Request::Order { hold } => self.order(hold, context),
-            Request::Restock { item, count } if context.is_operator() => {
-                Ok(Reply::Stock(self.restock(&item, count)))
-            }
-            Request::AckOutbox(cursor) if context.is_operator() => {
-                Ok(Reply::Acked(self.outbox.trim(cursor)))
-            }
-            _ => Err(Error::Forbidden),
-        }
+    /// Returns how many units of an item are neither held nor sold.
+    pub fn stock(&self, item: &str) -> Result<u32, Error> {
+        self.stock.get(item).ok_or(Error::NotFound)
     }
 
-    fn hold(
+    /// Looks up an order.
+    pub fn order(&self, id: u64) -> Result<Order, Error> {
+        self.orders.get(&id).ok_or(Error::NotFound)
+    }
+
+    /// Reserves one unit of an item for some time, and returns the hold's id.
+    pub fn place_hold(
         &mut self,
         item: String,
         seconds: u16,
         context: &mut Context<'_>,
-    ) -> Result<Reply, Error> {
-        let stock = self.stock.get(&item).ok_or(Error::NotFound)?;
-        let remaining = stock.checked_sub(1).ok_or(Error::SoldOut)?;
+    ) -> Result<u64, Error> {
+        let remaining = self.stock(&item)?.checked_sub(1).ok_or(Error::SoldOut)?;
         self.stock.put(&item, &remaining);
 
         let id = context.token();
         let expiry = context.now() + Duration::from_secs(seconds.into());
         self.holds.put(&id, &item);
+        // If this fails, both tables are rolled back. Fields of other types wouldn't be.
         context
             .set_timer(id, expiry)
             .map_err(|_| Error::LimitExceeded)?;
-        Ok(Reply::Hold(id))
+        Ok(id)
     }
 
-    fn order(&mut self, hold: u64, context: &mut Context<'_>) -> Result<Reply, Error> {
+    /// Turns a hold into an order.
+    pub fn place_order(&mut self, hold: u64, context: &mut Context<'_>) -> Result<Order, Error> {
         // Timers can be late, so an expired hold may still be here. Its timer restocks the item.
         if context.is_timer_overdue(hold) {
             return Err(Error::NotFound);
@@ -134,58 +112,42 @@ impl Shop {
         self.outbox
             .push(order.clone(), context)
             .map_err(|_| Error::LimitExceeded)?;
-        Ok(Reply::Order(order))
+        Ok(order)
     }
 
-    fn restock(&mut self, item: &str, count: u32) -> u32 {
+    /// Adds units of an item, and returns its stock. Only for operators.
+    pub fn restock(
+        &mut self,
+        item: &str,
+        count: u32,
+        context: &mut Context<'_>,
+    ) -> Result<u32, Error> {
+        require_operator(context)?;
+        Ok(self.add_stock(item, count))
+    }
+
+    /// Returns the orders that still need a webhook. Only for operators.
+    pub fn outbox(&self, after: Cursor, context: &QueryContext) -> Result<Page<Order>, Error> {
+        require_operator(context)?;
+        Ok(self.outbox.read(after))
+    }
+
+    /// Removes the orders up to `cursor` from the outbox. Only for operators.
+    #[over_quota]
+    pub fn ack(&mut self, cursor: Cursor, context: &mut Context<'_>) -> Result<Cursor, Error> {
+        require_operator(context)?;
+        Ok(self.outbox.trim(cursor))
+    }
+
+    fn add_stock(&mut self, item: &str, count: u32) -> u32 {
         let stock = self.stock.get(item).unwrap_or(0).saturating_add(count);
         self.stock.put(item, &stock);
         stock
     }
-}
-
-impl Service for Shop {
-    type Request = Request;
-    type Reply = Result<Reply, Error>;
-    type Event = ();
-
-    fn classify(request: &Request) -> Class {
-        match request {
-            Request::GetStock { .. } | Request::GetOrder { .. } | Request::ReadOutbox(_) => {
-                Class::Read
-            }
-            _ => Class::Write,
-        }
-    }
-
-    fn allow_over_quota(request: &Request) -> bool {
-        matches!(request, Request::AckOutbox(_))
-    }
-
-    fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
-        context.transaction(self, |shop, context| shop.write(request, context))
-    }
-
-    fn query(&self, request: Request, context: &QueryContext) -> Self::Reply {
-        match request {
-            Request::GetStock { item } => {
-                let stock = self.stock.get(&item).ok_or(Error::NotFound)?;
-                Ok(Reply::Stock(stock))
-            }
-            Request::GetOrder { id } => {
-                let order = self.orders.get(&id).ok_or(Error::NotFound)?;
-                Ok(Reply::Order(order))
-            }
-            Request::ReadOutbox(after) if context.is_operator() => {
-                Ok(Reply::Outbox(self.outbox.read(after)))
-            }
-            _ => Err(Error::Forbidden),
-        }
-    }
 
     fn timer(&mut self, hold: u64, _: &mut Context<'_>) {
         if let Some(item) = self.holds.delete(&hold) {
-            self.restock(&item, 1);
+            self.add_stock(&item, 1);
         }
     }
 
@@ -199,6 +161,10 @@ impl Service for Shop {
     }
 }
 
+fn require_operator(context: &QueryContext) -> Result<(), Error> {
+    context.is_operator().then_some(()).ok_or(Error::Forbidden)
+}
+
 /// Response header with the log position of a write. Sending it back with a read guarantees that
 /// the read sees the write, whichever process serves it.
 const POSITION_HEADER: &str = "shop-position";
@@ -206,47 +172,49 @@ const POSITION_HEADER: &str = "shop-position";
 /// How long a read waits for the local replica before asking the cluster.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The outer error is the cluster's, and the inner one is the service's.
+type Outcome<T> = Result<Result<T, Error>, CallError>;
+
 #[derive(Clone)]
 struct Web {
     node: Node<Shop>,
-    client: AsyncClient<Shop>,
+    shop: AsyncShopClient,
     hold_seconds: u16,
 }
 
 impl Web {
-    /// Executes a write, and returns its log position in a response header.
-    async fn write(&self, headers: &HeaderMap, request: Request) -> Response {
-        let result = match header(headers, "idempotency-key") {
-            Some(key) => self.client.call_idempotent(key, &request).await,
-            None => self.client.call(&request).await,
-        };
-
-        let position = self.client.position().to_string();
-        ([(POSITION_HEADER, position)], respond(result)).into_response()
+    /// Responds to a write, with its log position in a header.
+    fn respond_to_write(&self, name: &str, outcome: Outcome<impl Serialize>) -> Response {
+        let position = self.shop.position().to_string();
+        ([(POSITION_HEADER, position)], respond(name, outcome)).into_response()
     }
+}
 
-    /// Serves a read from the local replica once it has reached the position in `headers`.
-    async fn read(&self, headers: &HeaderMap, request: Request) -> Response {
-        let position = header(headers, POSITION_HEADER)
-            .and_then(|text| text.parse().ok())
-            .unwrap_or_default();
-
-        let local_read = self.node.read_stale_after(position, &request);
-        match timeout(LOCAL_READ_TIMEOUT, local_read).await {
-            Ok(Ok(reply)) => respond(Ok(reply)),
-            // Fall back to the other nodes while this one is restarting or catching up.
-            _ => respond(self.client.call(&request).await),
-        }
+/// Falls back to the other nodes while this one is restarting or catching up.
+async fn prefer_local<T>(
+    local: impl Future<Output = Outcome<T>>,
+    remote: impl Future<Output = Outcome<T>>,
+) -> Outcome<T> {
+    if let Ok(Ok(reply)) = timeout(LOCAL_READ_TIMEOUT, local).await {
+        return Ok(reply);
     }
+    remote.await
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn respond(result: Result<Result<Reply, Error>, CallError>) -> Response {
-    let status = match result {
-        Ok(Ok(reply)) => return Json(reply).into_response(),
+fn position(headers: &HeaderMap) -> Position {
+    header(headers, POSITION_HEADER)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_default()
+}
+
+/// Responds with `{name: value}`, or with the status of the error.
+fn respond(name: &str, outcome: Outcome<impl Serialize>) -> Response {
+    let status = match outcome {
+        Ok(Ok(value)) => return Json(json!({ name: value })).into_response(),
         Ok(Err(Error::NotFound)) => StatusCode::NOT_FOUND,
         Ok(Err(Error::Forbidden)) => StatusCode::FORBIDDEN,
         Ok(Err(Error::SoldOut | Error::LimitExceeded)) => StatusCode::CONFLICT,
@@ -275,11 +243,13 @@ async fn get_stock(
     Path(item): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    web.read(&headers, Request::GetStock { item }).await
+    let local = web.node.stale_after(position(&headers)).stock(&item);
+    respond("stock", prefer_local(local, web.shop.stock(&item)).await)
 }
 
 async fn get_order(State(web): State<Web>, Path(id): Path<u64>, headers: HeaderMap) -> Response {
-    web.read(&headers, Request::GetOrder { id }).await
+    let local = web.node.stale_after(position(&headers)).order(id);
+    respond("order", prefer_local(local, web.shop.order(id)).await)
 }
 
 async fn place_hold(
@@ -288,7 +258,11 @@ async fn place_hold(
     headers: HeaderMap,
 ) -> Response {
     let seconds = web.hold_seconds;
-    web.write(&headers, Request::Hold { item, seconds }).await
+    let outcome = match header(&headers, "idempotency-key") {
+        Some(key) => web.shop.idempotent(key).place_hold(item, seconds).await,
+        None => web.shop.place_hold(item, seconds).await,
+    };
+    web.respond_to_write("hold", outcome)
 }
 
 async fn place_order(
@@ -296,7 +270,11 @@ async fn place_order(
     Path(hold): Path<u64>,
     headers: HeaderMap,
 ) -> Response {
-    web.write(&headers, Request::Order { hold }).await
+    let outcome = match header(&headers, "idempotency-key") {
+        Some(key) => web.shop.idempotent(key).place_order(hold).await,
+        None => web.shop.place_order(hold).await,
+    };
+    web.respond_to_write("order", outcome)
 }
 
 async fn ready(State(web): State<Web>) -> Result<(), (StatusCode, String)> {
@@ -307,32 +285,24 @@ async fn ready(State(web): State<Web>) -> Result<(), (StatusCode, String)> {
 }
 
 /// Runs the outbox worker only on the leader, which keeps duplicate webhooks rare.
-async fn deliver_while_leader(node: Node<Shop>, client: AsyncClient<Shop>, url: String) {
+async fn deliver_while_leader(node: Node<Shop>, shop: AsyncShopClient, url: String) {
     let mut roles = node.role_changes();
     let mut worker = JoinSet::new();
     while let Some(role) = roles.changed().await {
         worker.shutdown().await;
         if role == Role::Leader {
-            worker.spawn(deliver_webhooks(client.clone(), url.clone()));
+            worker.spawn(deliver_webhooks(shop.clone(), url.clone()));
         }
     }
 }
 
 /// Posts each order at least once. After a crash, the next worker resends the unacknowledged batch.
-async fn deliver_webhooks(client: AsyncClient<Shop>, url: String) {
+async fn deliver_webhooks(shop: AsyncShopClient, url: String) {
     let http = ureq::Agent::config_builder()
         .timeout_global(Some(Duration::from_secs(5)))
         .build()
         .new_agent();
-    let mut outbox = AsyncConsumer::new(
-        client.clone(),
-        Start::Outbox,
-        Request::ReadOutbox,
-        |reply| match reply {
-            Ok(Reply::Outbox(page)) => Some(page),
-            _ => None,
-        },
-    );
+    let mut outbox = AsyncConsumer::new(shop.clone(), Start::Outbox, AsyncShopClient::outbox);
 
     while let Some(batch) = outbox.next().await {
         let batch = match batch {
@@ -350,7 +320,7 @@ async fn deliver_webhooks(client: AsyncClient<Shop>, url: String) {
             }
         }
 
-        while let Err(error) = client.call(&Request::AckOutbox(batch.cursor)).await {
+        while let Err(error) = shop.ack(batch.cursor).await {
             tracing::warn!("cannot acknowledge webhooks, retrying: {error}");
             sleep(Duration::from_secs(1)).await;
         }
@@ -405,7 +375,7 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
     let settings: Settings = toml::from_str(&text)?;
 
     let node = Node::spawn(&settings.hovercraft, NodeId(args.id), "shop", Shop::default)?;
-    let operator = AsyncClient::connect(&settings.hovercraft.client_options())?;
+    let operator = AsyncShopClient::connect(&settings.hovercraft.client_options())?;
     tokio::spawn(deliver_while_leader(
         node.clone(),
         operator,
@@ -418,7 +388,7 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
         .hovercraft
         .client_options()
         .with_key_file(settings.web_key);
-    let client = AsyncClient::connect(&ClientOptions {
+    let shop = AsyncShopClient::connect(&ClientOptions {
         acts_for: ActsFor::Anyone,
         ..options
     })?;
@@ -431,7 +401,7 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
         .route("/ready", get(ready))
         .with_state(Web {
             node: node.clone(),
-            client,
+            shop,
             hold_seconds: settings.hold_seconds,
         });
 

@@ -275,7 +275,7 @@ impl Shop {
         let reply = self
             .run(&["call", "--config", "shop.toml", &request])
             .json();
-        assert_eq!(reply, json!({ "Ok": { "stock": count } }));
+        assert_eq!(reply, json!({ "Restock": { "Ok": count } }));
     }
 
     fn metric(&self, id: u16, name: &str) -> Option<u64> {

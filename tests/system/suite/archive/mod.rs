@@ -26,25 +26,29 @@ const LATE: &str = "00000000-0000-0000-0000-000000000003";
 fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     let statement = |account: &str| json!({ "Statement": { "account": account, "after": null } });
     let untouched =
-        |balance: u64| json!({ "Ok": { "Statement": { "balance": balance, "transfers": [] } } });
-    let done = json!({ "Ok": "Done" });
+        |balance: u64| json!({ "Statement": { "Ok": { "balance": balance, "transfers": [] } } });
+    let open =
+        |account: &str, amount: u32| json!({ "Open": { "account": account, "amount": amount } });
+    let opened = json!({ "Open": { "Ok": null } });
+    let captured = json!({ "Capture": { "Ok": null } });
     let mut site = Site::start(Build::Ledger, 3);
     site.start_archiver();
 
-    assert_eq!(site.call(json!({ "Open": [ADA, 100] })), done);
+    assert_eq!(site.call(open(ADA, 100)), opened);
     let killed = site.kill_leader();
-    assert_eq!(site.call(json!({ "Open": [EVE, 0] })), done);
+    assert_eq!(site.call(open(EVE, 0)), opened);
     site.kill_archiver();
-    let hold = site.call(json!({ "Hold": [ADA, 30] }))["Ok"]["Held"].clone();
+    let held = site.call(json!({ "Hold": { "account": ADA, "amount": 30 } }));
+    let hold = &held["Hold"]["Ok"];
     site.start_node(killed);
     site.start_archiver();
     site.nodes.cluster(&["wait"]).good();
 
     assert_eq!(
         site.call(json!({ "Capture": { "hold": hold, "to": EVE } })),
-        done
+        captured
     );
-    assert_eq!(site.call(json!({ "Open": [LATE, 5] })), done);
+    assert_eq!(site.call(open(LATE, 5)), opened);
     let revoked = site.revoke("mallory")[0];
     site.flush();
 
@@ -57,7 +61,7 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     let found = parse_writes(&site.follow(&incident.block("Find the write", 0)));
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!(found[0]["request"]["Capture"]["to"], EVE);
-    assert!(found[0]["reply"].get("Ok").is_some(), "{found:?}");
+    assert_eq!(found[0]["reply"], captured);
     incident.bad_entry = entry(&found[0]);
 
     let replayed = site.follow(&incident.block("Replay to just before it", 0));
@@ -70,19 +74,22 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
         serde_json::from_str::<Value>(&fetched).unwrap(),
         untouched(70)
     );
-    assert_eq!(site.call(statement(EVE))["Ok"]["Statement"]["balance"], 30);
+    assert_eq!(site.call(statement(EVE))["Statement"]["Ok"]["balance"], 30);
 
     let lost = site.roll_back(&incident);
     let lost: Vec<&Value> = lost.iter().map(|write| &write["request"]).collect();
-    assert_eq!(lost, [&found[0]["request"], &json!({ "Open": [LATE, 5] })]);
+    assert_eq!(lost, [&found[0]["request"], &open(LATE, 5)]);
     assert_eq!(site.call(statement(EVE)), untouched(0));
-    assert_eq!(site.call(statement(LATE)), json!({ "Err": "NoAccount" }));
+    assert_eq!(
+        site.call(statement(LATE)),
+        json!({ "Statement": { "Err": "NoAccount" } })
+    );
     assert!(site.revoke("another").contains(&revoked));
 
     // The hold is back, and the archive follows the new cluster.
     assert_eq!(
         site.call(json!({ "Capture": { "hold": hold, "to": ADA } })),
-        done
+        captured
     );
     site.stop_archiver();
     assert!(
@@ -92,7 +99,7 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     );
     site.replay("end", "new", &["--latest"]).good();
     assert_eq!(
-        site.read("new", statement(ADA))["Ok"]["Statement"]["balance"],
+        site.read("new", statement(ADA))["Statement"]["Ok"]["balance"],
         100
     );
     site.replay(
