@@ -154,12 +154,12 @@ impl<S: Service> Typed<S> {
     fn migrate(
         &mut self,
         mut previous: Box<dyn Machine>,
-        name: &str,
+        to: &Descriptor,
         context: &mut Context<'_>,
     ) -> Result<(), String> {
         let migration = S::migration()
             .ok_or("`migration` returned `None` after previously returning `Some`")?;
-        let versions = previous.versions(name)?;
+        let versions = previous.versions(to.name())?;
 
         // The previous service may itself be newer than the active version.
         let earlier_events = context.effects().messages.len();
@@ -172,7 +172,8 @@ impl<S: Service> Typed<S> {
             .own()
             .schemas()
             .expect("the previous service is typed");
-        let new = Schemas::of::<S>()?;
+        // Our own types may be newer than `to`, and every build must drop the same things.
+        let new = to.schemas().expect(COMPATIBILITY_CHECKED);
         let is_extended = |old, new, rules| {
             compare(old, new, rules).is_ok_and(|mapping| mapping.removed().is_none())
         };
@@ -543,7 +544,7 @@ impl<S: Service> StateMachine for Typed<S> {
         };
 
         match std::mem::replace(&mut self.active_version, Self::compare_with(to)) {
-            ActiveVersion::Previous(previous) => self.migrate(previous, to.name(), context)?,
+            ActiveVersion::Previous(previous) => self.migrate(previous, to, context)?,
             // Reset the fields that the new version adds, by encoding the state without them and
             // decoding it again. They differ between replicas, because each has been writing to
             // them since its own restart.

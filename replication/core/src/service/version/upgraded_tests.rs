@@ -133,6 +133,24 @@ fn a_migration_drops_the_events_of_the_previous_service_if_their_type_changes() 
 }
 
 #[test]
+fn a_later_build_drops_the_same_events_as_the_build_that_added_the_migration() {
+    version!(NoEvents 3 {} (),
+        fn migration() -> Option<Migration<Self>> {
+            Some(Migration::new(V2::default, |old| Self { calls: old.calls }))
+        }
+    );
+    version!(EventsAgain 4 {} u8,
+        fn migration() -> Option<Migration<Self>> {
+            Some(Migration::new(V2::default, |old| Self { calls: old.calls }))
+        }
+    );
+
+    let versions = [descriptor::<V1>(), descriptor::<NoEvents>()];
+    assert_eq!(receivers(&switched::<NoEvents>(&versions).1), [3]);
+    assert_eq!(receivers(&switched::<EventsAgain>(&versions).1), [4]);
+}
+
+#[test]
 fn each_partition_is_called_and_has_its_own_timers() {
     let versions = [descriptor::<Parallel<V1>>(), descriptor::<Parallel<V2>>()];
     let (machine, effects) = switched::<Parallel<V2>>(&versions);
