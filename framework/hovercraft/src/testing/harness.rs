@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::CallError;
-use hovercraft_core::service::{
-    Bytewise, Interface, IntoStateMachine, Typed, Valuewise,
-};
+use hovercraft_core::service::{Bytewise, Interface, IntoStateMachine, Typed, Valuewise};
 use hovercraft_core::{Instant, Service, SessionEnd, StateMachine, UnixTime};
 use hovercraft_runtime::client::{decode_reply, encode_idempotent};
 
@@ -77,9 +75,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Panics if a node would refuse to run the service, for example because a type can't be
     /// encoded.
     pub fn new(new: impl Fn() -> S + 'static) -> Self {
-        let replica = Replica::new(
-            Box::new(move || new().into_state_machine().into()),
-        );
+        let replica = Replica::new(Box::new(move || new().into_state_machine().into()));
         Self {
             replica: LateTimers::new(replica),
             session: None,

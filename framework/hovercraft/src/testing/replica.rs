@@ -86,9 +86,7 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn new(
-        new_service: Box<dyn Fn() -> Box<dyn Machine>>,
-    ) -> Self {
+    pub(super) fn new(new_service: Box<dyn Fn() -> Box<dyn Machine>>) -> Self {
         let service = new_service();
         let mut settings = Settings {
             service: own_version(&*service),
