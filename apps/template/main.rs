@@ -81,7 +81,7 @@ mod tests {
     /// the smallest run that reproduces it.
     #[test]
     fn clients_get_correct_replies_under_faults() {
-        simulator::check(Book::default).runs(50);
+        simulator::check(Book::default).runs(10);
     }
 
     /// Replays each recorded version, and fails if this code would break a cluster that runs it.

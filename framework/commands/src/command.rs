@@ -10,7 +10,7 @@ use hovercraft_config::{ClientOptions, ClusterConfig, limit_look_ups};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::QuotaStatus;
-use hovercraft_runtime::client::{Class, Client, Event, Executed, LastError};
+use hovercraft_runtime::client::{Class, Client, Executed, LastError, Notification};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -147,7 +147,7 @@ impl Connection {
     }
 
     /// Waits up to `timeout` for an event from the service, returning `None` if none arrives.
-    pub fn next_event(&mut self, timeout: Duration) -> Result<Option<Event>, Failure> {
+    pub fn next_event(&mut self, timeout: Duration) -> Result<Option<Notification>, Failure> {
         self.client
             .next_event(timeout)
             .map_err(|error| Failure::new(format!("socket error: {error}")))

@@ -185,7 +185,7 @@ impl StateMachine for Renumbered {
         self.0 = active.version();
     }
 
-    fn upgrade(&mut self, to: &Descriptor, _: &QueryContext) -> Result<(), BoxError> {
+    fn upgrade(&mut self, to: &Descriptor, _: &mut Context<'_>) -> Result<(), BoxError> {
         self.0 = to.version();
         Ok(())
     }
