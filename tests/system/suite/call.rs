@@ -71,7 +71,7 @@ fn a_method_prints_its_bare_result_or_fails_with_its_error() {
 fn a_backup_is_read_with_the_configured_key() {
     let scratch = Scratch::new();
     let [backup, ada_key, ada] = ["backup", "ada.key", "ada.toml"].map(|name| scratch.path(name));
-    let up = Up::start_program(till(), &["--nodes", "1"]);
+    let up = Up::start_program(till(), &["--nodes", "3"]);
     let owner = up.config_path().to_string_lossy().into_owned();
     let source = up.config().key_source();
     let key = source.path().unwrap().to_str().unwrap();

@@ -384,7 +384,8 @@ fn a_panic_in_apply_stops_a_node_without_a_group() {
         "a restart would have lost the state unnoticed"
     );
     assert_eq!(error.kind(), NodeErrorKind::Service, "{error}");
-    assert!(error.to_string().contains("panic now"), "{error}");
+    assert!(error.to_string().contains("key cluster"), "{error}");
+    assert!(!error.to_string().contains("panic now"), "{error}");
 }
 
 #[test]

@@ -32,7 +32,7 @@ fn a_panic_in_apply_names_index_and_request() {
     for part in [
         &format!("on entry {index}, request {identity} of client 127.0.0.1:4000"),
         "skip",
-        r#"\"now\"\n"#,
+        "(method `request`, key none)",
     ] {
         assert!(text.contains(part), "{part} in {text}");
     }
