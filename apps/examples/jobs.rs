@@ -165,7 +165,7 @@ fn next_job(jobs: &mut JobsClient) -> anyhow::Result<Job> {
             Err(error) => return Err(error.into()),
         };
 
-        // Whatever ends the wait, the answer is to ask again.
+        // The worker asks again, however the wait ends.
         match jobs.next_event(wait)? {
             None | Some(Notification::Event { .. }) => {}
             Some(other) => eprintln!("a hint may have been lost: {other:?}"),

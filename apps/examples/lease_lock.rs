@@ -120,7 +120,7 @@ impl Locks {
         self.grant(number, context);
     }
 
-    /// Grants a lock to the first client in its queue, or frees it if nobody is waiting.
+    /// Grants a lock to the first client in its queue, or frees it if the queue is empty.
     fn grant(&mut self, number: u16, context: &mut Context<'_, Granted>) {
         let lock = match self.held.get_mut(&number) {
             Some(lock) if !lock.queue.is_empty() => lock,

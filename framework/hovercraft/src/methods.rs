@@ -208,7 +208,7 @@ macro_rules! __if_tokio {
     ({ $($with:tt)* } else { $($without:tt)* }) => { $($without)* };
 }
 
-/// What the generated code calls.
+/// Support for the generated code.
 #[doc(hidden)]
 pub mod __private {
     use std::marker::PhantomData;

@@ -25,7 +25,7 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
         "A call of a method of `{name}`.\n\nThe clients build these for you. Where you need one, \
          such as in a simulation's generator, use the function with the method's name."
     );
-    let reply_doc = format!("What a method of `{name}` has returned.");
+    let reply_doc = format!("The result of a method of `{name}`.");
 
     let requests = block.forms().into_iter().map(request_variant);
     let mut first_forms: Vec<_> = block.methods().iter().map(Method::first_form).collect();

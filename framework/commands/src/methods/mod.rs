@@ -5,7 +5,7 @@
 //! reply `{"Take": {"Ok": 2}}` becomes `2`. We only add and remove text at the ends, because
 //! `serde_json::Value` would round 128-bit integers.
 //!
-//! What runs for each call is `#[inline]`, so that it's compiled with the HTTP server. The release
+//! The per-call code is `#[inline]`, so that it's compiled with the HTTP server. The release
 //! profile doesn't optimize this crate.
 
 use std::fmt;
@@ -44,7 +44,7 @@ struct Argument {
     first_form: usize,
 }
 
-/// What a method has returned, as JSON.
+/// A method's result, as JSON.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome<'a> {
     /// The result, or the contents of `Ok` if that is a `Result`.
@@ -84,7 +84,7 @@ impl JsonMethods {
 }
 
 impl JsonMethod {
-    /// Returns `None` if the schemas lack the method, which the attribute rules out.
+    /// Returns `None` if the schemas omit the method, which the attribute rules out.
     fn new(declared: &'static Method, request: &Schema, reply: &Schema) -> Option<Self> {
         let newest = declared.forms.last()?;
         let fields = fields_of(request, newest);

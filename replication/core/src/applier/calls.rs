@@ -39,7 +39,7 @@ impl CountedMethod {
         &self.name
     }
 
-    /// What this node has counted.
+    /// The counts on this node.
     pub fn counters(&self) -> &MethodCounters {
         &self.counters
     }
