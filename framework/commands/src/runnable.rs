@@ -60,7 +60,7 @@ impl<S: Service> Runnable<Valuewise> for S {
     const MEDIA_TYPE: &'static str = "application/json";
 
     fn parse(text: &[u8]) -> Result<Bytes, String> {
-        let request = encode(&from_text::<<S as Service>::Request>(text)?);
+        let request = encode(&S::oldest_form(from_text(text)?));
         // Decode the request again to enforce the nesting limit. The JSON parser has its own limit,
         // but doesn't count nested `Option`s.
         decode_message::<<S as Service>::Request>(&request)?;

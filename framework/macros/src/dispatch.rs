@@ -3,6 +3,7 @@
 use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
 use syn::ext::IdentExt as _;
+use syn::spanned::Spanned as _;
 use syn::{Ident, ImplItem};
 
 use crate::block::Block;
@@ -29,6 +30,7 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
     let writes = forms_where(Method::is_write).map(|form| call(block, form));
     let prefetches = companion_calls(block, Purpose::Prefetch);
     let views = companion_calls(block, Purpose::ReadView);
+    let downgrades = block.methods().iter().flat_map(|it| downgrades(block, it));
     let descriptions = block.methods().iter().map(|it| describe(it, &forms));
     let version_check = forms
         .last()
@@ -44,6 +46,14 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
 
             const METHODS: &'static [::hovercraft::methods::__private::Method] =
                 &[#(#descriptions),*];
+
+            #allow
+            fn oldest_form(__request: #request) -> #request {
+                match __request {
+                    #(#downgrades,)*
+                    __oldest => __oldest,
+                }
+            }
 
             #allow
             fn classify(__request: &#request) -> ::hovercraft::Class {
@@ -104,6 +114,28 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
 
         #version_check
     }
+}
+
+/// Returns the match arms that replace a form with the one before, if that loses nothing.
+fn downgrades(block: &Block, method: &Method) -> Vec<TokenStream> {
+    let arm = |(older, newer): (Form<'_>, Form<'_>)| {
+        let added = newer.arguments().filter(|argument| !older.has(argument));
+        let is_default = added.map(|argument| {
+            let name = argument.name();
+            let span = argument.declared().span();
+            quote_spanned!(span=> ::hovercraft::methods::__private::is_default(&#name))
+        });
+        let pattern = bind(block, newer);
+        let request = bind(block, older);
+        quote! {
+            #pattern if #(#is_default)&&* => <Self as ::hovercraft::Service>::oldest_form(#request)
+        }
+    };
+    method
+        .forms()
+        .zip(method.forms().skip(1))
+        .map(arm)
+        .collect()
 }
 
 /// Returns the match arm that executes `form`.

@@ -78,7 +78,7 @@ fn request_variant(form: Form<'_>) -> TokenStream {
         let wire_name = argument.wire_name();
         let owned = argument.owned();
         let serde = argument.serde_attributes();
-        // A JSON client may give a later argument without the earlier ones.
+        // JSON calls are decoded in the newest form, whichever arguments they have.
         let is_added = !form.method().first_form().has(argument);
         let default = is_added.then(|| quote!(#[serde(default)]));
         quote!(#[serde(rename = #wire_name)] #default #(#serde)* #name: #owned)
@@ -96,20 +96,9 @@ fn reply_variant(form: Form<'_>) -> TokenStream {
     quote!(#[serde(rename = #wire_name)] #variant(#output))
 }
 
-/// The constructor picks the oldest form that can carry the arguments, so that a new client also
-/// works before the cluster has switched to its version.
 fn constructor(block: &Block, method: &Method) -> TokenStream {
-    let mut request = bind(block, method.first_form());
-    for form in method.forms().skip(1) {
-        let added = form.arguments().filter(|it| it.since() == form.version());
-        let is_default = added.map(|argument| {
-            let name = argument.name();
-            let span = argument.declared().span();
-            quote_spanned!(span=> ::hovercraft::methods::__private::is_default(&#name))
-        });
-        let newer = bind(block, form);
-        request = quote!(if #(#is_default)&&* { #request } else { #newer });
-    }
+    let state = block.state();
+    let newest = bind(block, method.forms().last().unwrap_or(method.first_form()));
 
     let borrowed = method.arguments().iter().filter(|it| it.is_borrowed());
     let copies = borrowed.map(|argument| {
@@ -125,7 +114,7 @@ fn constructor(block: &Block, method: &Method) -> TokenStream {
         #[doc = #doc]
         pub fn #name(#parameters) -> Self {
             #(#copies)*
-            #request
+            <#state as ::hovercraft::Service>::oldest_form(#newest)
         }
     }
 }

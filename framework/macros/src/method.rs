@@ -165,6 +165,19 @@ impl Argument {
         };
         check_owned(owned.to_token_stream())?;
 
+        let since = parse_since(&parameter.attrs)?
+            .unwrap_or(1)
+            .max(method_since);
+        let serde = filter(&parameter.attrs, "serde");
+        if let Some(attribute) = serde
+            .iter()
+            .find(|it| since > method_since && sets_default(it))
+        {
+            let message = "old clients pass the type's `Default` for a new argument, so it can't \
+                           have another; make it an `Option`";
+            return Err(Error::new_spanned(attribute, message));
+        }
+
         let name = pattern.ident.clone();
         let first_name = parse_former_names(&parameter.attrs)?.into_iter().next();
         // An argument that a version stops using gets an underscore, which isn't a rename.
@@ -174,10 +187,8 @@ impl Argument {
             wire_name: first_name.unwrap_or(current_name),
             declared: Type::clone(&parameter.ty),
             owned,
-            since: parse_since(&parameter.attrs)?
-                .unwrap_or(1)
-                .max(method_since),
-            serde: filter(&parameter.attrs, "serde"),
+            since,
+            serde,
         })
     }
 
@@ -199,10 +210,6 @@ impl Argument {
 
     pub(crate) fn is_borrowed(&self) -> bool {
         matches!(self.declared, Type::Reference(_))
-    }
-
-    pub(crate) fn since(&self) -> u32 {
-        self.since
     }
 
     pub(crate) fn serde_attributes(&self) -> &[Attribute] {
@@ -317,6 +324,10 @@ fn check_signature(signature: &Signature) -> Result<()> {
         let message = "clients can't use this name; start it with a letter, and avoid `self`";
         return Err(Error::new_spanned(&signature.ident, message));
     }
+    if name == "idempotent" {
+        let message = "the generated clients have a method of this name; choose another";
+        return Err(Error::new_spanned(&signature.ident, message));
+    }
     Ok(())
 }
 
@@ -380,6 +391,12 @@ fn refers_to(ty: &Type, name: &str) -> bool {
     };
     let last = path.path.segments.last();
     last.is_some_and(|segment| segment.ident == name)
+}
+
+fn sets_default(serde: &Attribute) -> bool {
+    let is_default = |token| matches!(token, TokenTree::Ident(name) if name == "default");
+    let list = serde.meta.require_list();
+    list.is_ok_and(|list| list.tokens.clone().into_iter().any(is_default))
 }
 
 fn parse_since(attributes: &[Attribute]) -> Result<Option<u32>> {

@@ -50,6 +50,8 @@ fn a_method_prints_its_bare_result_or_fails_with_its_error() {
         let repeated = call("deposit amount=2 account=007 --idempotency-key one");
         assert_eq!(repeated.good(), "7");
     }
+    // A new argument with its default value doesn't make this another request.
+    assert_eq!(call("deposit 007 2 null --idempotency-key one").good(), "7");
     assert_eq!(call("withdraw 007 1").good(), "6");
 
     let overdrawn = call("withdraw 007 9");

@@ -181,10 +181,7 @@ impl Problem {
             (
                 Kind::Service | Kind::QueryPanicked | Kind::Misclassified | Kind::ReplyTooLarge,
                 _,
-            ) => (
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "the service returned an error",
-            ),
+            ) => (StatusCode::INTERNAL_SERVER_ERROR, "the service failed"),
             (_, Executed::No) => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 "the request was not executed",

@@ -244,6 +244,13 @@ impl AuthenticatedRequest<'_> {
     }
 
     fn find_method(&self, name: &str) -> Result<&'static JsonMethod, Problem> {
+        // Ignoring it would call the method without its optional arguments.
+        if self.head.uri.query().is_some() {
+            return Err(Problem::invalid(
+                "pass the arguments as a JSON object in the body, not in the query",
+            ));
+        }
+
         let app = self.state.app();
         let methods = app.codec().methods();
         methods.find(name).ok_or_else(|| {

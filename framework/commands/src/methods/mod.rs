@@ -39,9 +39,8 @@ struct Argument {
     names: Names,
     shape: ShapeId,
     is_required: bool,
+    is_option: bool,
     is_string: bool,
-    /// The position of the first of the method's forms that has this argument.
-    first_form: usize,
 }
 
 /// A method's result, as JSON.
@@ -88,7 +87,7 @@ impl JsonMethod {
     fn new(declared: &'static Method, request: &Schema, reply: &Schema) -> Option<Self> {
         let newest = declared.forms.last()?;
         let fields = fields_of(request, newest);
-        let describe = |field: &Field| Argument::new(field, declared.forms, request);
+        let describe = |field: &Field| Argument::new(field, newest, request);
         let arguments: Vec<_> = fields.iter().map(describe).collect::<Option<_>>()?;
 
         let output = contents_of(reply, declared.forms.first()?.variant)?;
@@ -161,8 +160,8 @@ impl JsonMethod {
 
     /// Returns the JSON request for `arguments`, which are a JSON object or empty.
     ///
-    /// It uses the oldest form that has all given arguments, so that a new binary also works before
-    /// the cluster has switched to its version. Only the names are checked here.
+    /// Only the names are checked here. The request has the newest form, and
+    /// [parsing](crate::any_app::Codec::parse) turns it into the oldest that is equivalent.
     #[inline]
     pub fn request(&self, arguments: &[u8]) -> Result<Vec<u8>, String> {
         let is_empty = arguments.trim_ascii().is_empty();
@@ -170,12 +169,12 @@ impl JsonMethod {
 
         // Reading to the end ensures that the text can't reach outside the variant.
         let mut parser = serde_json::Deserializer::from_slice(arguments);
-        let position = parser
-            .deserialize_map(OldestForm(self))
-            .and_then(|position| parser.end().map(|()| position))
+        parser
+            .deserialize_map(KnownNames(self))
+            .and_then(|()| parser.end())
             .map_err(|error| self.invalid_arguments(&error.to_string()))?;
 
-        let form = &self.declared.forms[position];
+        let form = &self.declared.forms[self.declared.forms.len() - 1];
         let variant = form.variant.as_bytes();
         let parts: &[&[u8]] = if form.arguments.is_empty() {
             &[b"\"", variant, b"\""]
@@ -255,21 +254,16 @@ impl JsonMethod {
 }
 
 impl Argument {
-    fn new(field: &Field, forms: &[Form], request: &Schema) -> Option<Self> {
-        let name_in = |form: &Form| {
-            let mut declared = form.arguments.iter().copied();
-            declared.find(|name| field.names.iter().any(|alias| alias == *name))
-        };
-        let first_form = forms.iter().position(|form| name_in(form).is_some())?;
-
+    fn new(field: &Field, form: &Form, request: &Schema) -> Option<Self> {
+        let mut declared = form.arguments.iter().copied();
         let is_option = matches!(request.shape(field.shape), Shape::Option(_));
         Some(Self {
-            name: name_in(&forms[first_form])?,
+            name: declared.find(|name| field.names.iter().any(|alias| alias == *name))?,
             names: field.names.clone(),
             shape: field.shape,
             is_required: !field.has_default.unwrap_or(is_option),
+            is_option,
             is_string: is_string(request, field.shape),
-            first_form,
         })
     }
 
@@ -283,7 +277,7 @@ impl Argument {
     }
 
     fn word_to_json(&self, word: &str) -> Result<String, serde_json::Error> {
-        if !self.is_string {
+        if !self.is_string || (self.is_option && word == "null") {
             match serde_json::from_str::<IgnoredAny>(word) {
                 Ok(_) => return Ok(word.to_owned()),
                 Err(error) if word.starts_with(['{', '[', '"']) => return Err(error),
@@ -295,25 +289,23 @@ impl Argument {
     }
 }
 
-/// Finds the position of the first form that has all members of an object.
-struct OldestForm<'a>(&'a JsonMethod);
+/// Checks that every member of an object is an argument, because serde would ignore a typo.
+struct KnownNames<'a>(&'a JsonMethod);
 
-impl<'de> Visitor<'de> for OldestForm<'_> {
-    type Value = usize;
+impl<'de> Visitor<'de> for KnownNames<'_> {
+    type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object with the arguments by name")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<usize, A::Error> {
-        let mut position = 0;
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
         while let Some((name, _)) = members.next_entry::<String, IgnoredAny>()? {
-            let Some(argument) = self.0.argument(&name) else {
+            if self.0.argument(&name).is_none() {
                 return Err(de::Error::custom(format_args!("unknown argument `{name}`")));
-            };
-            position = argument.first_form.max(position);
+            }
         }
-        Ok(position)
+        Ok(())
     }
 }
 

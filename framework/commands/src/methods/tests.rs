@@ -105,13 +105,14 @@ fn from_words(line: &str) -> Result<Request, String> {
 
 fn pay(to: &str, amount: u128) -> Request {
     let to = Account(to.to_owned());
-    Request::Pay { to, amount }
+    let note = None;
+    Request::PayV2 { to, amount, note }
 }
 
 #[test]
-fn a_call_uses_the_oldest_form_that_has_its_arguments() {
+fn a_call_may_omit_the_arguments_that_were_added() {
     for empty in ["", " \n", "{}"] {
-        assert_eq!(from_json("clear", empty), Ok(Request::Clear));
+        assert_eq!(from_json("clear", empty), Ok(Request::ClearV2 { keep: 0 }));
     }
     assert_eq!(
         from_json("clear", r#"{"keep": 2}"#),
@@ -192,6 +193,7 @@ fn words_are_strings_or_json_depending_on_the_type() {
         ("transfer 7 7".to_owned(), "7", 7),
         ("transfer 5 to=a=\"b".to_owned(), "a=\"b", 5),
         ("transfer amount=5 null".to_owned(), "null", 5),
+        ("transfer ada 5 null".to_owned(), "ada", 5),
         ("transfer /a?b=c 5".to_owned(), "/a?b=c", 5),
     ] {
         assert_eq!(from_words(&line), Ok(pay(to, amount)), "{line}");
@@ -203,7 +205,7 @@ fn words_are_strings_or_json_depending_on_the_type() {
         parts: vec![1, 2],
     };
     assert_eq!(from_words("tag Buy change=-3 [1,2]"), Ok(tag));
-    assert_eq!(from_words("clear"), Ok(Request::Clear));
+    assert_eq!(from_words("clear"), Ok(Request::ClearV2 { keep: 0 }));
 }
 
 #[test]

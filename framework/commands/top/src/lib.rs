@@ -46,6 +46,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 #[command(after_help = "Keys:\n  \
         up, down   select a node, or scroll its counters\n  \
         Enter      open the selected node; Esc returns\n  \
+        m          show or hide the most expensive methods\n  \
         t          make the selected node the leader, after a confirmation\n  \
         q          quit\n\n\
     Columns:\n  \

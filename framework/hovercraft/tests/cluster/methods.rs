@@ -238,6 +238,12 @@ fn reordering_and_renaming_change_nothing_on_the_wire() {
 fn a_client_sends_the_oldest_form_that_has_its_arguments() -> Result<(), CallError> {
     let set = |bonus, limit| encode(&grown::CounterRequest::set(bonus, 5, limit));
     assert_eq!(set(0, None), encode(&first::CounterRequest::set(5)));
+    let newest = grown::CounterRequest::SetV3 {
+        bonus: 0,
+        value: 5,
+        limit: None,
+    };
+    assert_eq!(encode(&grown::Counter::oldest_form(newest)), set(0, None));
     // `Get` and `Set` are followed by `Clear` and `SetV2`, and then by `SetV3`.
     assert_eq!([set(0, Some(4))[0], set(1, None)[0]], [3, 4]);
 

@@ -36,7 +36,10 @@ pub enum OfflineError {
     )]
     OtherMessages(String),
     /// The request isn't a read.
-    #[error("the request is a write, and a backup can only be read")]
+    #[error(
+        "the request is a write, or is newer than the backup; a backup only answers the reads of \
+         the version that wrote it"
+    )]
     NotARead,
     /// The service rejected the request or panicked.
     #[error(transparent)]

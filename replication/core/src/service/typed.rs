@@ -62,6 +62,14 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     #[doc(hidden)]
     const METHODS: &'static [Method] = &[];
 
+    /// Drops the arguments that were added to a method if they have their default values. A new
+    /// client's request is then the same as an old one's, and works before the version switch.
+    #[doc(hidden)]
+    #[inline]
+    fn oldest_form(request: Self::Request) -> Self::Request {
+        request
+    }
+
     /// Decides whether a request is a read or a write, based on the request alone.
     ///
     /// If in doubt, return [`Class::Write`]. That is always correct but more expensive, because

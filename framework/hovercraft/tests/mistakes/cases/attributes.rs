@@ -20,6 +20,10 @@ impl Shop {
     pub fn buy(&mut self) {}
 
     fn prefetch(&self) {}
+
+    pub fn idempotent(&self) {}
+
+    pub fn grown(&self, #[since(2)] #[serde(default = "ten")] _limit: u8) {}
 }
 
 #[derive(serde::Serialize, serde::Deserialize)]

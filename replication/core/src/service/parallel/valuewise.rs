@@ -107,6 +107,10 @@ impl<S: ParallelService> Service for Parallel<S> {
     const PARTITION_COUNT: usize = S::PARTITIONS;
     const METHODS: &'static [Method] = S::METHODS;
 
+    fn oldest_form(request: S::Request) -> S::Request {
+        S::oldest_form(request)
+    }
+
     fn classify(request: &S::Request) -> Class {
         S::classify(request)
     }
