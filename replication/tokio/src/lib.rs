@@ -197,7 +197,7 @@ impl<S: Interface> AsyncClient<S> {
         async move {
             let (caller, confirmation) = oneshot::channel();
             let timeout = {
-                let mut state = driver.shared.current_state();
+                let mut state = driver.shared.state();
                 let requested_at = state.connection.begin_renewal();
                 state
                     .pending_renewals
@@ -220,7 +220,7 @@ impl<S: Interface> AsyncClient<S> {
         async move {
             let (caller, confirmation) = oneshot::channel();
             {
-                let mut state = driver.shared.current_state();
+                let mut state = driver.shared.state();
                 if state.has_ended {
                     return;
                 }
@@ -413,33 +413,19 @@ struct Driver {
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    /// The calls that the driver hasn't seen yet, or `None` once it has ended.
-    ///
-    /// The driver holds `state` during its system calls. If callers needed that lock, the other
-    /// workers would spend those spinning or asleep instead of running tasks.
-    new_calls: Mutex<Option<Vec<NewCall>>>,
     wake_driver: Notify,
 }
 
 #[derive(Debug)]
 struct State {
     connection: Connection,
-    pending_calls: HashMap<Ticket, Arc<Call>>,
-    /// Swapped with `Shared::new_calls`, so that both keep their capacity.
-    admitted: Vec<NewCall>,
+    pending_calls: HashMap<Ticket, oneshot::Sender<CallResult>>,
     pending_closes: Vec<oneshot::Sender<()>>,
     pending_renewals: Vec<Renewal>,
     queues: BTreeMap<u64, EventQueue>,
     last_subscription_id: u64,
     /// The driver task has ended, along with its runtime.
     has_ended: bool,
-}
-
-#[derive(Debug)]
-struct NewCall {
-    class: Class,
-    request: Bytes,
-    call: Arc<Call>,
 }
 
 #[derive(Debug)]
@@ -462,7 +448,6 @@ impl Driver {
         let state = State {
             connection,
             pending_calls: HashMap::new(),
-            admitted: Vec::new(),
             pending_closes: Vec::new(),
             pending_renewals: Vec::new(),
             queues: BTreeMap::new(),
@@ -472,7 +457,6 @@ impl Driver {
 
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
-            new_calls: Mutex::new(Some(Vec::new())),
             wake_driver: Notify::new(),
         });
         let task = tokio::spawn(drive(ShutdownGuard(Arc::clone(&shared)), socket)).abort_handle();
@@ -481,7 +465,18 @@ impl Driver {
 
     /// Submits the operation and awaits its result.
     async fn run(&self, class: Class, request: Bytes) -> CallResult {
-        Operation::submit(&self.shared, class, request)?.await
+        let mut operation = Operation::submit(&self.shared, class, request)?;
+        let answer = (&mut operation.answer).await;
+        operation.is_complete = true;
+
+        // The sender is dropped when the driver task ends.
+        answer.unwrap_or_else(|_| {
+            Err(CallError::new(
+                CallErrorKind::Cancelled,
+                Executed::Maybe,
+                RUNTIME_ENDED,
+            ))
+        })
     }
 }
 
@@ -493,29 +488,15 @@ impl Drop for Driver {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    /// Locks the state, after passing the new calls to the connection.
-    fn current_state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state();
-        if let Some(new_calls) = &mut *lock(&self.new_calls) {
-            std::mem::swap(new_calls, &mut state.admitted);
-        }
-        state.submit_admitted();
-        state
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The driver task, which runs a turn whenever a caller, the socket or a timer needs one.
 async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
     loop {
         let (callers, timeout) = {
-            let mut state = shared.0.current_state();
+            let mut state = shared.0.state();
             (state.pending_calls.len(), state.turn())
         };
         tokio::select! {
@@ -559,9 +540,8 @@ impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.has_ended = true;
-        state.admitted = lock(&self.0.new_calls).take().unwrap_or_default();
-        state.submit_admitted();
         state.cancel_all(RUNTIME_ENDED);
+        state.pending_calls.clear();
         state.pending_closes.clear();
         state.pending_renewals.clear();
 
@@ -572,18 +552,6 @@ impl Drop for ShutdownGuard {
 }
 
 impl State {
-    fn submit_admitted(&mut self) {
-        for new in self.admitted.drain(..) {
-            match self.connection.submit(new.class, new.request) {
-                Ok(ticket) => {
-                    lock(&new.call.0).ticket = Some(ticket);
-                    self.pending_calls.insert(ticket, new.call);
-                }
-                Err(error) => new.call.finish(Err(error.into())),
-            }
-        }
-    }
-
     /// Does I/O and dispatches completions and events.
     ///
     /// Returns the maximum delay until the next turn.
@@ -639,53 +607,25 @@ impl State {
 
     fn complete(&mut self, completions: Vec<Completion>) {
         for completion in completions {
-            if let Some(call) = self.pending_calls.remove(&completion.ticket) {
-                call.finish(self.connection.result(completion.outcome));
+            if let Some(caller) = self.pending_calls.remove(&completion.ticket) {
+                // The caller may have dropped its future.
+                _ = caller.send(self.connection.result(completion.outcome));
             }
         }
     }
 
     /// Fails all operations. They are cancelled in the core, which knows which ones were never
     /// sent.
-    #[expect(clippy::disallowed_methods, reason = "the order doesn't matter")]
     fn cancel_all(&mut self, reason: &str) {
+        #[expect(clippy::disallowed_methods, reason = "the order doesn't matter")]
         let tickets = self.pending_calls.keys().copied();
         for completion in self.connection.cancel_and_collect(tickets) {
-            if let Some(call) = self.pending_calls.remove(&completion.ticket) {
-                let outcome = completion.outcome;
-                call.finish(self.connection.result_of_cancelled(outcome, reason));
+            if let Some(caller) = self.pending_calls.remove(&completion.ticket) {
+                let answer = self
+                    .connection
+                    .result_of_cancelled(completion.outcome, reason);
+                _ = caller.send(answer);
             }
-        }
-
-        // Only a panic in the core leaves any behind, and their callers must not wait forever.
-        for call in std::mem::take(&mut self.pending_calls).into_values() {
-            let error =
-                CallError::new(CallErrorKind::Cancelled, Executed::Maybe, reason.to_owned());
-            call.finish(Err(error));
-        }
-    }
-}
-
-/// What a caller shares with the driver.
-#[derive(Debug, Default)]
-struct Call(Mutex<Progress>);
-
-#[derive(Debug, Default)]
-struct Progress {
-    /// Set once the connection has the call.
-    ticket: Option<Ticket>,
-    result: Option<CallResult>,
-    waker: Option<Waker>,
-}
-
-impl Call {
-    fn finish(&self, result: CallResult) {
-        let mut progress = lock(&self.0);
-        progress.result = Some(result);
-        let waker = progress.waker.take();
-        drop(progress);
-        if let Some(waker) = waker {
-            waker.wake();
         }
     }
 }
@@ -693,55 +633,34 @@ impl Call {
 /// An operation in flight, cancelled if dropped before it completes.
 struct Operation<'a> {
     shared: &'a Shared,
-    call: Arc<Call>,
+    ticket: Ticket,
+    answer: oneshot::Receiver<CallResult>,
     is_complete: bool,
 }
 
 impl<'a> Operation<'a> {
     /// Queues an operation.
     fn submit(shared: &'a Shared, class: Class, request: Bytes) -> Result<Self, CallError> {
-        let call = Arc::new(Call::default());
-        let new = NewCall {
-            class,
-            request,
-            call: Arc::clone(&call),
-        };
-
-        let mut guard = lock(&shared.new_calls);
-        let Some(new_calls) = &mut *guard else {
+        let mut state = shared.state();
+        if state.has_ended {
             return Err(CallError::new(
                 CallErrorKind::Cancelled,
                 Executed::No,
                 RUNTIME_ENDED,
             ));
-        };
-        let is_first = new_calls.is_empty();
-        new_calls.push(new);
-        drop(guard);
-
-        if is_first {
-            shared.wake_driver.notify_one();
         }
+
+        let ticket = state.connection.submit(class, request)?;
+        let (caller, answer) = oneshot::channel();
+        state.pending_calls.insert(ticket, caller);
+        drop(state);
+        shared.wake_driver.notify_one();
         Ok(Self {
             shared,
-            call,
+            ticket,
+            answer,
             is_complete: false,
         })
-    }
-}
-
-impl Future for Operation<'_> {
-    type Output = CallResult;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CallResult> {
-        let this = self.get_mut();
-        let mut progress = lock(&this.call.0);
-        let Some(result) = progress.result.take() else {
-            progress.waker = Some(context.waker().clone());
-            return Poll::Pending;
-        };
-        this.is_complete = true;
-        Poll::Ready(result)
     }
 }
 
@@ -751,15 +670,11 @@ impl Drop for Operation<'_> {
             return;
         }
 
-        // The call may not have a ticket until the connection has been given the new ones.
-        let mut state = self.shared.current_state();
-        let ticket = lock(&self.call.0).ticket;
+        let mut state = self.shared.state();
         // Don't wake the driver. A large job that is being dropped would free one slot after
         // another, and all of it would be sent. The operation's reply or timer wakes it instead.
-        if let Some(ticket) = ticket
-            && state.pending_calls.remove(&ticket).is_some()
-        {
-            state.connection.cancel(ticket);
+        if state.pending_calls.remove(&self.ticket).is_some() {
+            state.connection.cancel(self.ticket);
         }
     }
 }
