@@ -12,6 +12,7 @@ mod info;
 mod link;
 mod listener;
 mod listening;
+mod master_watch;
 mod probe;
 mod scripts;
 mod sentinel;
@@ -40,6 +41,7 @@ use connections::{CONNECTIONS_MAX, Connections, Outgoing};
 use exports::Exports;
 use link::{COLLECT, Link, LinkEvent, OUTCOME_UNKNOWN};
 use listener::Listener;
+use master_watch::MasterWatch;
 use probe::Probe;
 use scripts::Scripts;
 use sentinel::Sentinel;
@@ -136,6 +138,8 @@ pub struct FrontEnd {
     scripts: Scripts,
     probe: Probe,
     sentinel: Sentinel,
+    /// `None` while we are the master.
+    master_watch: Option<MasterWatch>,
     allows_debugging: bool,
     /// Once a stop is requested, when to exit at the latest.
     stop_deadline: Option<Instant>,
@@ -230,6 +234,7 @@ impl FrontEnd {
             scripts: Scripts::default(),
             probe: Probe::new(options.memory_max),
             sentinel,
+            master_watch: None,
             allows_debugging: options.allows_debugging,
             stop_deadline: None,
             linger_until: None,
@@ -364,6 +369,10 @@ impl FrontEnd {
             self.refresh_listings();
         }
 
+        let watch = self.master_watch.as_ref();
+        self.sentinel
+            .set_master_disconnected(watch.is_some_and(MasterWatch::is_disconnected));
+
         for _ in 0..ACCEPTS_MAX {
             if self.should_accept() {
                 self.accept();
@@ -419,9 +428,14 @@ impl FrontEnd {
         self.probe.expedite();
     }
 
-    /// Tells Sentinel subscribers how the listings differ from the `previous` ones, if they do.
+    /// If the listings differ from the `previous` ones, follows the master and tells subscribers.
     fn publish_sentinel_events(&mut self, previous: Option<Vec<Listing>>) {
         let Some(previous) = previous else { return };
+        let master = self.sentinel.peer_that_is_master();
+        if self.master_watch.as_ref().map(MasterWatch::address) != master.as_ref() {
+            self.master_watch = master.map(MasterWatch::start);
+        }
+
         self.connections
             .modify_all(|connection| connection.publish_sentinel_events(&self.sentinel, &previous));
         self.release_closed();

@@ -34,6 +34,8 @@ pub(super) struct Sentinel {
     listings: Vec<Listing>,
     /// Log index of the last change reflected in `listings`, or `None` if we may not be listed.
     listed_at: Option<u64>,
+    /// Whether the first of the `listings` has stopped accepting connections.
+    is_master_disconnected: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +73,7 @@ impl Sentinel {
             is_announced,
             listings: Vec::new(),
             listed_at: None,
+            is_master_disconnected: false,
         }
     }
 
@@ -83,6 +86,20 @@ impl Sentinel {
 
     pub(super) fn listing(&self) -> &Listing {
         &self.listing
+    }
+
+    /// Returns the host and port of the longest-listed front end, unless that is us.
+    pub(super) fn peer_that_is_master(&self) -> Option<(String, u16)> {
+        let master = self.listings.first().filter(|it| **it != self.listing)?;
+        let host = match &master.reach {
+            Reach::Everywhere(host) | Reach::Loopback(host) => host,
+            Reach::AnyAddress => "localhost",
+        };
+        Some((host.to_owned(), master.port))
+    }
+
+    pub(super) fn set_master_disconnected(&mut self, is_disconnected: bool) {
+        self.is_master_disconnected = is_disconnected;
     }
 
     /// Whether the service has our current listing, and our peers are up to date as of
@@ -258,10 +275,13 @@ impl Sentinel {
             ),
             ("quorum", &(cluster.nodes / 2 + 1).to_string()),
         ];
-        let flags = if self.knows_master(cluster) {
-            "master"
-        } else {
+        let names_first = self.listings.first().and_then(|it| address_of(it, client));
+        let flags = if !self.knows_master(cluster) {
             "s_down,o_down,master"
+        } else if self.is_master_disconnected && names_first.is_some() {
+            "master,disconnected"
+        } else {
+            "master"
         };
         encode_entry(
             &self.listing.master,
