@@ -5,11 +5,11 @@ use std::time::Duration;
 use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
+use crate::service::table::Table;
 use crate::service::{
     Class, ClientId, Context, Descriptor, Effects, IntoStateMachine, Machine, Migration, Parallel,
     ParallelService, QueryContext, Service, Typed,
 };
-use crate::table::Table;
 
 const DUE: Instant = Instant::from_nanos(500);
 
