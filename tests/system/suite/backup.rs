@@ -211,7 +211,7 @@ fn a_backup_with_tables_answers_reads_without_a_cluster() {
     assert!(
         call(&monday, &["--trust"], set)
             .bad(2)
-            .contains("can only be read")
+            .contains("only answers the reads")
     );
 
     let mut damaged = std::fs::read(&tuesday).unwrap();

@@ -133,7 +133,11 @@ fn a_lost_key_is_read_from_a_backup_beside_the_running_cluster() {
         of_backup(r#"{"db": 3, "command": "GET greeting"}"#).json(),
         json!("hello")
     );
-    assert!(of_backup("DEL user:7").bad(2).contains("can only be read"));
+    assert!(
+        of_backup("DEL user:7")
+            .bad(2)
+            .contains("only answers the reads")
+    );
     assert_eq!(of_cluster("EXISTS user:7").json(), json!(0));
 
     let dump = of_backup("DUMP user:7").json();
