@@ -1,0 +1,1 @@
+"""What all deployment tests share: a sandbox, hosts in it, and a client that keeps writing."""
