@@ -221,13 +221,11 @@ fn describe(method: &Method, all_forms: &[Form<'_>]) -> TokenStream {
     let own_forms = numbered.filter(|(_, form)| form.method().name() == method.name());
     let forms = own_forms.map(|(index, form)| {
         let variant = form.wire_name();
-        let since = form.version();
         let arguments = form.arguments().map(Argument::wire_name);
         quote! {
             ::hovercraft::methods::__private::Form {
                 variant: #variant,
                 index: #index,
-                since: #since,
                 arguments: &[#(#arguments),*],
             }
         }

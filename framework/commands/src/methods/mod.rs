@@ -91,14 +91,9 @@ impl JsonMethod {
         let arguments: Vec<_> = fields.iter().map(describe).collect::<Option<_>>()?;
 
         let output = contents_of(reply, declared.forms.first()?.variant)?;
-        let (value_shape, error_shape) = match reply.shape(output) {
-            Shape::Enum(name, variants) if name == "Result" => match &variants[..] {
-                [ok, err] if ok.names.first() == "Ok" && err.names.first() == "Err" => {
-                    (ok.shape?, Some(err.shape?))
-                }
-                _ => (output, None),
-            },
-            _ => (output, None),
+        let (value_shape, error_shape) = match reply.as_result(output) {
+            Some((value, error)) => (value, Some(error)),
+            None => (output, None),
         };
 
         let parameters: Vec<_> = arguments.iter().map(|it| it.declaration(request)).collect();
@@ -311,9 +306,7 @@ impl<'de> Visitor<'de> for KnownNames<'_> {
 
 /// Returns what a variant of the schema's top-level enum contains.
 fn contents_of(schema: &Schema, variant: &str) -> Option<ShapeId> {
-    let Shape::Enum(_, variants) = schema.shape(Schema::ROOT) else {
-        return None;
-    };
+    let variants = schema.variants(Schema::ROOT);
     let found = variants.iter().find(|it| it.names.first() == variant)?;
     found.shape
 }

@@ -51,7 +51,6 @@ const fn form(variant: &'static str, index: usize, arguments: &'static [&'static
     Form {
         variant,
         index,
-        since: if index < 3 { 1 } else { 2 },
         arguments,
     }
 }

@@ -1,7 +1,7 @@
-//! What nodes and tools know about a service's methods.
+//! Descriptions of a service's methods, used by nodes and tools.
 
 use super::Class;
-use super::schema::{Schema, Shape, ShapeId, Variant};
+use super::schema::Schema;
 use super::typed::Service;
 use super::version::Schemas;
 
@@ -28,8 +28,6 @@ pub struct Form {
     pub variant: &'static str,
     /// The variant's position in the request.
     pub index: usize,
-    /// The version that introduced it.
-    pub since: u32,
     /// The names of the variant's fields. Without any, it is a unit variant.
     pub arguments: &'static [&'static str],
 }
@@ -100,7 +98,7 @@ impl MethodTable {
             results: Results::of(schemas.reply()),
             ..Self::default()
         };
-        let variants = variants_of(schemas.request(), Schema::ROOT);
+        let variants = schemas.request().variants(Schema::ROOT);
         if !S::METHODS.is_empty() {
             table.names = S::METHODS.iter().map(|it| it.name.to_owned()).collect();
             table.methods = vec![0; variants.len()];
@@ -146,29 +144,18 @@ impl MethodTable {
 
 impl Results {
     fn of(reply: &Schema) -> Self {
-        let is_result = |id| match variants_of(reply, id) {
-            [ok, err] => ok.names.first() == "Ok" && err.names.first() == "Err",
-            _ => false,
-        };
+        let is_result = |id| reply.as_result(id).is_some();
         if is_result(Schema::ROOT) {
             return Self::AtRoot;
         }
 
-        let variants = variants_of(reply, Schema::ROOT).iter();
+        let variants = reply.variants(Schema::ROOT).iter();
         let has_result: Vec<_> = variants.map(|it| it.shape.is_some_and(is_result)).collect();
         if has_result.contains(&true) {
             Self::InVariants(has_result)
         } else {
             Self::Nowhere
         }
-    }
-}
-
-/// Returns the variants of a shape, or none if it isn't an enum.
-fn variants_of(schema: &Schema, id: ShapeId) -> &[Variant] {
-    match schema.shape(id) {
-        Shape::Enum(_, variants) => variants,
-        _ => &[],
     }
 }
 
@@ -181,5 +168,47 @@ fn split_variant(bytes: &[u8]) -> Option<(usize, &[u8])> {
             let (index, rest) = postcard::take_from_bytes::<u32>(bytes).ok()?;
             Some((index as usize, rest))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::service::{Message, encode};
+
+    #[derive(Serialize, Deserialize)]
+    enum Health {
+        Ok(u8),
+        Err(u8),
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Reply {
+        Check(Health),
+        Take(Result<u8, ()>),
+    }
+
+    fn is_error<R: Message>(reply: &R) -> bool {
+        let table = MethodTable {
+            results: Results::of(&Schema::of::<R>().expect("postcard can encode the reply")),
+            ..MethodTable::default()
+        };
+        table.is_error(&encode(reply))
+    }
+
+    #[test]
+    fn the_err_of_a_result_is_an_error() {
+        assert!(is_error(&Err::<u8, u8>(1)));
+        assert!(!is_error(&Ok::<u8, u8>(1)));
+        assert!(is_error(&Reply::Take(Err(()))));
+        assert!(!is_error(&Reply::Take(Ok(1))));
+    }
+
+    #[test]
+    fn a_users_own_enum_with_ok_and_err_is_not_an_error() {
+        assert!(!is_error(&Health::Err(1)));
+        assert!(!is_error(&Reply::Check(Health::Err(1))));
     }
 }

@@ -246,6 +246,35 @@ impl Schema {
         }
     }
 
+    /// Returns the variants of shape `id`, or none if it isn't an enum.
+    ///
+    /// # Panics
+    /// Panics if `id` is not part of this schema.
+    pub fn variants(&self, id: ShapeId) -> &[Variant] {
+        match self.shape(id) {
+            Shape::Enum(_, variants) => variants,
+            _ => &[],
+        }
+    }
+
+    /// Returns the types in `Ok` and `Err` if shape `id` is a `Result`.
+    ///
+    /// An enum with another name doesn't count, even if it has the same variants.
+    ///
+    /// # Panics
+    /// Panics if `id` is not part of this schema.
+    pub fn as_result(&self, id: ShapeId) -> Option<(ShapeId, ShapeId)> {
+        match self.shape(id) {
+            Shape::Enum(name, variants) if name == "Result" => match &variants[..] {
+                [ok, err] if ok.names.first() == "Ok" && err.names.first() == "Err" => {
+                    ok.shape.zip(err.shape)
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Returns whether the type contains a [table](crate::table).
     pub fn has_tables(&self) -> bool {
         self.shapes.iter().any(Shape::is_table)

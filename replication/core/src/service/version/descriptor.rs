@@ -10,7 +10,7 @@ use super::ClientHello;
 use crate::Format;
 use crate::mixing::mix_bytes;
 use crate::panics::lock;
-use crate::service::schema::{Rules, Schema, Shape, ShapeId, Variant, compare};
+use crate::service::schema::{Rules, Schema, ShapeId, Variant, compare};
 use crate::service::table::TableType;
 use crate::service::{Service, encode};
 
@@ -154,10 +154,7 @@ impl Descriptor {
         let Some(schemas) = &self.schemas else {
             return &[];
         };
-        match schemas.request().shape(Schema::ROOT) {
-            Shape::Enum(_, variants) => variants,
-            _ => &[],
-        }
+        schemas.request().variants(Schema::ROOT)
     }
 
     /// Returns a warning if this version adds a field to the state of `older` that isn't known to
