@@ -3,6 +3,9 @@
 //! They are wrappers rather than extension traits, because a service's methods would otherwise
 //! lose against the client's own, such as `close` and `renew`. There are two, because a blocking
 //! call needs `&mut self`, whereas tasks share an async client.
+//!
+//! The channel's type parameter is called `__C`, because it would shadow a user's type of the same
+//! name in the methods' signatures.
 
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
@@ -23,8 +26,8 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
         #async_client
 
         impl ::hovercraft::methods::Methods for #state {
-            type Client<C> = #blocking<C>;
-            type AsyncClient<C> = #asynchronous<C>;
+            type Client<__C> = #blocking<__C>;
+            type AsyncClient<__C> = #asynchronous<__C>;
         }
     }
 }
@@ -39,7 +42,7 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
          there was no reply.",
         block.name()
     );
-    let (reads, writes) = stubs(block, |method, request, unwrap| {
+    let stubs = stubs(block, |method, request, unwrap| {
         let name = method.name();
         let parameters = parameters(method);
         let output = method.output();
@@ -57,39 +60,28 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
         }
     });
 
+    let idempotent = quote! {
+        pub fn idempotent(
+            &mut self,
+            key: &str,
+        ) -> #client<::hovercraft::methods::Idempotent<&mut __C>> {
+            #client(::hovercraft::methods::Idempotent::new(&mut self.0, key))
+        }
+    };
+
     let allow = allow_lints();
     let connect = connect(block, client, &quote!(::hovercraft::Client));
+    let channel = quote!(::hovercraft::methods::Channel<#state>);
+    let calls = calls(client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
     quote! {
         #[doc = #doc]
         #allow
         #[derive(Clone, Debug)]
-        pub struct #client<C = ::hovercraft::Client<#state>>(C);
+        pub struct #client<__C = ::hovercraft::Client<#state>>(__C);
 
         #connect
-
-        /// # Reads
-        #allow
-        impl<C: ::hovercraft::methods::Channel<#state>> #client<C> { #(#reads)* }
-
-        /// # Writes
-        #allow
-        impl<C> #client<C>
-        where
-            C: ::hovercraft::methods::Channel<#state> + ::hovercraft::methods::Writable,
-        {
-            #(#writes)*
-
-            /// Returns a client for one write, which is executed only once however often it is
-            /// sent with this `key`. See [`Idempotent`](hovercraft::methods::Idempotent).
-            pub fn idempotent(
-                &mut self,
-                key: &str,
-            ) -> #client<::hovercraft::methods::Idempotent<&mut C>> {
-                #client(::hovercraft::methods::Idempotent::new(&mut self.0, key))
-            }
-        }
-
+        #calls
         #conversions
     }
 }
@@ -104,14 +96,14 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
          reply. Its future borrows neither the client nor the arguments, so it can be spawned.",
         block.name()
     );
-    let (reads, writes) = stubs(block, |method, request, unwrap| {
+    let stubs = stubs(block, |method, request, unwrap| {
         let name = method.name();
         let parameters = parameters(method);
         let output = method.output();
         quote! {
             pub fn #name(&self, #parameters) -> impl ::core::future::Future<
                 Output = ::core::result::Result<#output, ::hovercraft::CallError>,
-            > + ::core::marker::Send + use<C> {
+            > + ::core::marker::Send + use<__C> {
                 let __call = ::hovercraft::methods::AsyncChannel::send(
                     &self.0,
                     ::core::option::Option::None,
@@ -125,42 +117,60 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
         }
     });
 
+    let idempotent = quote! {
+        pub fn idempotent(&self, key: &str) -> #client<::hovercraft::methods::Idempotent<__C>>
+        where
+            __C: ::core::clone::Clone,
+        {
+            let channel = ::core::clone::Clone::clone(&self.0);
+            #client(::hovercraft::methods::Idempotent::new(channel, key))
+        }
+    };
+
     let allow = allow_lints();
     let connect = connect(block, client, &quote!(::hovercraft::AsyncClient));
+    let channel = quote!(::hovercraft::methods::AsyncChannel<#state>);
+    let calls = calls(client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
     let definition = quote!(#[doc = #doc] #allow #[derive(Clone, Debug)] pub struct #client);
     quote! {
         // Local reads are async without tokio.
         ::hovercraft::__if_tokio! {
-            { #definition<C = ::hovercraft::AsyncClient<#state>>(C); #connect }
+            { #definition<__C = ::hovercraft::AsyncClient<#state>>(__C); #connect }
             else
-            { #definition<C>(C); }
+            { #definition<__C>(__C); }
         }
 
+        #calls
+        #conversions
+    }
+}
+
+/// Returns the `impl` blocks with the reads and the writes. Both require the `channel` trait.
+fn calls(
+    client: &Ident,
+    channel: &TokenStream,
+    (reads, writes): (Vec<TokenStream>, Vec<TokenStream>),
+    idempotent: &TokenStream,
+) -> TokenStream {
+    let allow = allow_lints();
+    quote! {
         /// # Reads
         #allow
-        impl<C: ::hovercraft::methods::AsyncChannel<#state>> #client<C> { #(#reads)* }
+        impl<__C: #channel> #client<__C> { #(#reads)* }
 
         /// # Writes
         #allow
-        impl<C> #client<C>
+        impl<__C> #client<__C>
         where
-            C: ::hovercraft::methods::AsyncChannel<#state> + ::hovercraft::methods::Writable,
+            __C: #channel + ::hovercraft::methods::Writable,
         {
             #(#writes)*
 
             /// Returns a client for one write, which is executed only once however often it is
             /// sent with this `key`. See [`Idempotent`](hovercraft::methods::Idempotent).
-            pub fn idempotent(&self, key: &str) -> #client<::hovercraft::methods::Idempotent<C>>
-            where
-                C: ::core::clone::Clone,
-            {
-                let channel = ::core::clone::Clone::clone(&self.0);
-                #client(::hovercraft::methods::Idempotent::new(channel, key))
-            }
+            #idempotent
         }
-
-        #conversions
     }
 }
 
@@ -225,22 +235,22 @@ fn connect(block: &Block, client: &Ident, untyped: &TokenStream) -> Option<Token
 
 fn conversions(client: &Ident) -> TokenStream {
     quote! {
-        impl<C> ::core::convert::From<C> for #client<C> {
-            fn from(channel: C) -> Self {
+        impl<__C> ::core::convert::From<__C> for #client<__C> {
+            fn from(channel: __C) -> Self {
                 Self(channel)
             }
         }
 
-        impl<C> ::core::ops::Deref for #client<C> {
-            type Target = C;
+        impl<__C> ::core::ops::Deref for #client<__C> {
+            type Target = __C;
 
-            fn deref(&self) -> &C {
+            fn deref(&self) -> &__C {
                 &self.0
             }
         }
 
-        impl<C> ::core::ops::DerefMut for #client<C> {
-            fn deref_mut(&mut self) -> &mut C {
+        impl<__C> ::core::ops::DerefMut for #client<__C> {
+            fn deref_mut(&mut self) -> &mut __C {
                 &mut self.0
             }
         }
