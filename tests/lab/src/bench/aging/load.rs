@@ -26,6 +26,8 @@ const FILL_WINDOW: usize = 256;
 const WATCHER_LIFE: Duration = Duration::from_secs(15);
 /// Dead watchers at any time, so that their sessions linger for a minute, as with `kv watch`.
 const DEAD_WATCHERS: u32 = 4;
+/// How many bytes of a wrong reply the report shows.
+const SHOWN_REPLY_LEN_MAX: usize = 64;
 
 /// The operations that completed in an interval.
 #[derive(Default)]
@@ -34,6 +36,15 @@ pub(super) struct Tally {
     pub(super) latencies: Latencies,
     /// Operations without a reply, or with a wrong one.
     pub(super) failed: u64,
+    /// Why the first of those failed.
+    pub(super) first_error: Option<String>,
+}
+
+impl Tally {
+    fn count_failure(&mut self, describe: impl FnOnce() -> String) {
+        self.failed += 1;
+        self.first_error.get_or_insert_with(describe);
+    }
 }
 
 #[derive(Default)]
@@ -160,7 +171,6 @@ impl Driver {
         let mut owed = 0.0;
 
         while !self.is_stopping() {
-            let mut refused = 0;
             while burst_at <= self.client.now() {
                 owed += rate * BURST_EVERY.as_secs_f64();
                 while owed >= 1.0 {
@@ -168,7 +178,7 @@ impl Driver {
                     let (class, request) = self.requests.next();
                     match self.client.submit_as(class, &request) {
                         Ok(ticket) => _ = due_times.insert(ticket, burst_at),
-                        Err(_) => refused += 1,
+                        Err(error) => self.shared.tally().count_failure(|| error.to_string()),
                     }
                 }
                 burst_at += BURST_EVERY;
@@ -179,7 +189,6 @@ impl Driver {
 
             let completions = self.client.wait(burst_at.since(self.client.now()))?;
             let mut tally = self.shared.tally();
-            tally.failed += refused;
             for completion in completions {
                 let due = due_times
                     .remove(&completion.ticket)
@@ -188,12 +197,19 @@ impl Driver {
                     Ok(reply) if self.workload.accepts(&reply) => {
                         tally.latencies.record(self.client.now().since(due));
                     }
-                    _ => tally.failed += 1,
+                    Ok(reply) => tally.count_failure(|| describe_wrong_reply(&reply)),
+                    Err(error) => tally.count_failure(|| error.to_string()),
                 }
             }
         }
         Ok(())
     }
+}
+
+fn describe_wrong_reply(reply: &Bytes) -> String {
+    let len = reply.len();
+    let start = reply.slice(..len.min(SHOWN_REPLY_LEN_MAX));
+    format!("a wrong reply of {len} bytes, starting with {start:?}")
 }
 
 fn is_transient(kind: CallErrorKind) -> bool {

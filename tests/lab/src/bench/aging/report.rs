@@ -40,6 +40,10 @@ pub(super) struct History {
     replacements: u32,
     /// The first sample covers the fill, and ends at time 0.
     samples: Vec<Sample>,
+    /// Why the first operation failed before the measurement started, if any did.
+    first_early_error: Option<String>,
+    /// Why the first operation failed during the measurement, if any did.
+    first_error: Option<String>,
 }
 
 impl History {
@@ -50,6 +54,8 @@ impl History {
             restarts: 0,
             replacements: 0,
             samples: Vec::new(),
+            first_early_error: None,
+            first_error: None,
         }
     }
 
@@ -57,7 +63,13 @@ impl History {
         self.workload
     }
 
-    pub(super) fn push(&mut self, sample: Sample) {
+    /// Adds a sample, with the first error in its interval.
+    pub(super) fn push(&mut self, sample: Sample, first_error: Option<String>) {
+        if self.samples.is_empty() {
+            self.first_early_error = first_error;
+        } else if self.first_error.is_none() {
+            self.first_error = first_error;
+        }
         self.samples.push(sample);
     }
 
@@ -98,8 +110,9 @@ impl History {
                 name: "replies",
                 passed: failed == 0,
                 says: format!(
-                    "{}: {failed} operations had no reply or a wrong one",
-                    self.workload
+                    "{}: {failed} operations had no reply or a wrong one{}",
+                    self.workload,
+                    error_note(self.first_error.as_deref())
                 ),
             },
             Check {
@@ -121,9 +134,10 @@ impl History {
             return None;
         }
         Some(format!(
-            "{}: {failed} operations had no reply or a wrong one before the measurement started. \
+            "{}: {failed} operations had no reply or a wrong one before the measurement started{}. \
              Run this workload alone (--workloads) to rule out overload from the other clusters",
-            self.workload
+            self.workload,
+            error_note(self.first_early_error.as_deref())
         ))
     }
 
@@ -148,6 +162,10 @@ impl History {
 
 pub(super) const TABLE_HEAD: &str = "workload  µs/op: first   last  ratio  p99, ms  memory, MiB  \
                                      disk, MiB  backups  restarts  joins";
+
+fn error_note(first_error: Option<&str>) -> String {
+    first_error.map_or_else(String::new, |error| format!(" (first error: {error})"))
+}
 
 fn cpu_per_operation(samples: &[Sample]) -> f64 {
     let cpu_us: f64 = samples.iter().map(|sample| sample.cpu_us).sum();
@@ -206,7 +224,7 @@ mod tests {
                 _ => 1000.0 * slowdown,
             };
             let at_s = f64::from(10 * step);
-            history.push(Sample {
+            let sample = Sample {
                 at_s,
                 operations: 100,
                 failed,
@@ -214,7 +232,8 @@ mod tests {
                 p99_ms: 1.0,
                 memory_bytes: 1,
                 disk_bytes: 1,
-            });
+            };
+            history.push(sample, None);
         }
         let checks = history.checks(Duration::from_secs(60));
         checks
@@ -235,7 +254,7 @@ mod tests {
     fn failures_before_the_measurement_only_cause_a_warning() {
         for failed in [0, 3] {
             let mut history = History::new(Workload::Queue);
-            history.push(Sample {
+            let sample = Sample {
                 at_s: 0.0,
                 operations: 100,
                 failed,
@@ -243,10 +262,33 @@ mod tests {
                 p99_ms: 1.0,
                 memory_bytes: 1,
                 disk_bytes: 1,
-            });
+            };
+            history.push(sample, None);
             assert!(history.checks(Duration::from_secs(60))[0].passed);
             assert_eq!(history.warning().is_some(), failed > 0);
         }
+    }
+
+    #[test]
+    fn the_warning_and_the_check_each_show_their_first_error() {
+        let mut history = History::new(Workload::Queue);
+        for error in [Some("early"), None, Some("timeout"), Some("later")] {
+            let sample = Sample {
+                at_s: 0.0,
+                operations: 100,
+                failed: u64::from(error.is_some()),
+                cpu_us: 1.0,
+                p99_ms: 1.0,
+                memory_bytes: 1,
+                disk_bytes: 1,
+            };
+            history.push(sample, error.map(str::to_owned));
+        }
+
+        let warning = history.warning().expect("an operation failed early");
+        assert!(warning.contains("(first error: early)"));
+        let [replies, _] = history.checks(Duration::from_secs(60));
+        assert!(replies.says.ends_with("(first error: timeout)"));
     }
 
     #[test]

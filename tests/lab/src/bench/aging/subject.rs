@@ -109,7 +109,7 @@ impl Subject {
         }
 
         let tally = self.load.take_tally();
-        self.history.push(Sample {
+        let sample = Sample {
             at_s: elapsed.as_secs_f64(),
             operations: tally.latencies.count(),
             failed: tally.failed,
@@ -117,6 +117,7 @@ impl Subject {
             p99_ms: tally.latencies.quantile(0.99).as_secs_f64() * 1e3,
             memory_bytes: self.testbed.take_memory_peak(),
             disk_bytes: disk,
-        });
+        };
+        self.history.push(sample, tally.first_error);
     }
 }
