@@ -138,7 +138,7 @@ fn print_coverage(Search { walks, runs, .. }: Search, exercised: &Exercised) {
 pub struct Failure {
     /// How many runs it took, including the failed one. It's 0 if a walk failed.
     pub runs: u64,
-    /// What went wrong in the shrunk walk or run.
+    /// The reason why the shrunk walk or run failed.
     #[doc(hidden)]
     pub verdict: Verdict,
     /// All calls of the shrunk walk, or the last ones of the shrunk run.

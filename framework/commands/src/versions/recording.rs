@@ -57,7 +57,7 @@ pub(super) struct Recording {
     pub(super) switches: Vec<Switch>,
 }
 
-/// What happens when the history of an earlier recording ends with a switch to this version.
+/// The recorded effects of switching to this version at the end of an earlier recording's history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Switch {
     pub(super) from: u32,

@@ -1,4 +1,4 @@
-//! What each of the service's methods has cost the cluster in the last interval.
+//! The cluster-wide cost of each service method during the last interval.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

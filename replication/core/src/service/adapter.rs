@@ -182,8 +182,8 @@ impl<S: Service> Typed<S> {
         {
             self.idempotency_keys.drop_replies(LOST_IN_UPGRADE);
         }
-        // What the previous service has just sent would go to clients of the new version, which
-        // might misread it.
+        // Events that the previous service has just sent would reach clients of the new version,
+        // which might misread them.
         if !is_extended(old.event(), new.event(), Rules::Event) {
             context.truncate_events(earlier_events);
         }

@@ -238,7 +238,7 @@ fn judge(plan: &Plan, seed: u64, logs: &Logs, operations: &[Operation]) -> Verdi
         .unwrap_or(Verdict::Clean)
 }
 
-/// What happens next in a walk.
+/// One step of a walk.
 ///
 /// A step keeps its index and time when others are removed. Tokens, ids and deadlines derive from
 /// those, so later requests that mention them stay valid.

@@ -103,7 +103,9 @@ fn each_switch_is_one_call_that_sees_both_versions() {
         let (machine, _) = switched::<V3>(versions);
         state::<V3>(&*machine).calls.clone()
     };
-    let (v1, v2, v3) = (descriptor::<V1>, descriptor::<V2>, descriptor::<V3>);
+    let v1 = descriptor::<V1>;
+    let v2 = descriptor::<V2>;
+    let v3 = descriptor::<V3>;
 
     assert!(calls(&[v3()]).is_empty());
     assert_eq!(calls(&[v1(), v2(), v3()]), [[3, 1, 2], [3, 2, 3]]);
@@ -116,7 +118,9 @@ fn the_service_before_a_migration_is_called_only_if_its_own_version_changes() {
         let (machine, _) = switched::<Migrated>(versions);
         state::<Migrated>(&*machine).calls.clone()
     };
-    let (v1, v2, v3) = (descriptor::<V1>, descriptor::<V2>, descriptor::<Migrated>);
+    let v1 = descriptor::<V1>;
+    let v2 = descriptor::<V2>;
+    let v3 = descriptor::<Migrated>;
 
     assert_eq!(calls(&[v2(), v3()]), [[3, 2, 3]]);
     assert_eq!(calls(&[v1(), v2(), v3()]), [[2, 1, 2], [3, 2, 3]]);

@@ -16,7 +16,7 @@ const REPORTED_MAX: usize = 64;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 r2p2::counters! {
-    /// What the runtime measures for one method.
+    /// The runtime's timing counters for one method.
     pub struct MethodTimeCounters;
 
     /// Time spent executing the method. It is sampled for bundles that contain writes.
