@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_config::{ClientOptions, ClusterConfig, limit_look_ups};
+use hovercraft_config::{ClientOptions, ClusterConfig, ConfigErrorKind, limit_look_ups};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::QuotaStatus;
@@ -61,6 +61,14 @@ impl ClusterArgs {
         load_config(&find_config(self.config.as_deref())?)
     }
 
+    /// Like [`load`](Self::load), but waits until a node's name resolves. Use it in a server, which
+    /// may start before the nodes do.
+    ///
+    /// Fails if one of `signals` arrives first.
+    pub fn load_when_resolved(&self, signals: &mut StopSignals) -> Result<ClusterConfig, Failure> {
+        load_when_resolved(&find_config(self.config.as_deref())?, signals)
+    }
+
     /// Like [`load`](Self::load), but spends at most `timeout` resolving host names.
     pub fn load_within(&self, timeout: Duration) -> Result<ClusterConfig, Failure> {
         limit_look_ups(timeout, || self.load())
@@ -70,11 +78,23 @@ impl ClusterArgs {
 impl ClientArgs {
     /// Loads the configuration and returns client options for the cluster.
     pub fn options(&self) -> Result<ClientOptions, Failure> {
-        let config = self.cluster.load_within(self.timeout)?;
-        Ok(ClientOptions {
+        Ok(self.options_for(&self.cluster.load_within(self.timeout)?))
+    }
+
+    /// Like [`options`](Self::options), but [waits](ClusterArgs::load_when_resolved) until a node's
+    /// name resolves.
+    pub fn options_when_resolved(
+        &self,
+        signals: &mut StopSignals,
+    ) -> Result<ClientOptions, Failure> {
+        Ok(self.options_for(&self.cluster.load_when_resolved(signals)?))
+    }
+
+    fn options_for(&self, config: &ClusterConfig) -> ClientOptions {
+        ClientOptions {
             timeout: self.timeout,
             ..config.client_options().without_bypass()
-        })
+        }
     }
 
     pub(crate) fn config_or_default(&self) -> Result<ClusterConfig, Failure> {
@@ -211,7 +231,47 @@ pub(crate) fn config_or_default(path: Option<&Path>) -> Result<ClusterConfig, Fa
 /// Loads a client's configuration, warning if its key expires soon.
 pub fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
     let config = ClusterConfig::load(path).map_err(Failure::usage)?;
+    warn_if_key_expires(&config);
+    Ok(config)
+}
 
+/// Like [`load_config`], but waits for as long as no node's name resolves.
+///
+/// Pods are in DNS only while they exist. A server that exited instead would be restarted with a
+/// growing backoff, and stay down for minutes after the nodes are back.
+#[expect(clippy::disallowed_methods, reason = "DNS has no change notifications")]
+pub(crate) fn load_when_resolved(
+    path: &Path,
+    signals: &mut StopSignals,
+) -> Result<ClusterConfig, Failure> {
+    const RETRY_DELAY: Duration = Duration::from_millis(500);
+    const ATTEMPTS_PER_WARNING: u64 = 60;
+
+    let mut attempts = 0;
+    loop {
+        let loaded = ClusterConfig::load(path);
+        if signals.take_pending() {
+            return Err(Failure::new("stopped while looking up the nodes' names"));
+        }
+        match loaded {
+            Ok(config) => {
+                warn_if_key_expires(&config);
+                return Ok(config);
+            }
+            Err(error) if error.kind() != ConfigErrorKind::LookUp => {
+                return Err(Failure::usage(error));
+            }
+            Err(error) if attempts % ATTEMPTS_PER_WARNING == 0 => {
+                tracing::warn!("{error}; waiting until the name of a node resolves");
+            }
+            Err(_) => {}
+        }
+        attempts += 1;
+        std::thread::sleep(RETRY_DELAY);
+    }
+}
+
+fn warn_if_key_expires(config: &ClusterConfig) {
     // Skip pipes, which can only be read once. Leave errors, including expiry, to the client.
     let source = config.key_source();
     if source.path().is_some_and(|path| path.is_file())
@@ -221,7 +281,6 @@ pub fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
     {
         tell(format_args!("warning: {warning}"));
     }
-    Ok(config)
 }
 
 /// Parses a timeout in seconds.

@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ use crate::NODES_MAX;
 use crate::client_options::{ClientOptions, Frontend, PACKET_MAX_FLOOR};
 use crate::datapath::{self, without_bypass};
 use crate::keys::KeySource;
-use crate::names::{Names, host, resolver};
+use crate::names::{Names, Resolved, host, resolver, this_machine};
 use crate::trusted::own_uid;
 
 /// The default key file, created by the first process of a local cluster.
@@ -43,6 +44,10 @@ const KEY_NAME: &str = "key";
 const LOOK_UP_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Default time limit for resolving all host names in a file.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(12);
+/// The same limit for a node that can start without the answers.
+const OPTIONAL_LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// An address that only a default route covers (RFC 5737).
+const ANYWHERE: Address = Address::v4(Ipv4Addr::new(192, 0, 2, 1), 9);
 
 section! {
     /// The configuration of a group: its nodes, their addresses and their behavior.
@@ -245,23 +250,14 @@ impl ClusterConfig {
     /// Fails if the file can't be read or another user can modify it.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
-        let text =
-            crate::trusted::read_to_string(path).map_err(|error| match error.downcast() {
-                Ok(untrusted) => Problem::Untrusted(untrusted),
-                Err(source) => Problem::Unreadable {
-                    path: path.to_owned(),
-                    source,
-                },
-            })?;
-
-        Self::parse(&text).map_err(|error| {
-            let path = path.to_owned();
-            Problem::InFile { path, error }.into()
-        })
+        Self::parse(&read(path)?).map_err(|error| in_file(path, error))
     }
 
-    /// Like [`load`](Self::load), but waits up to `timeout` for `node`'s host name to resolve to a
-    /// usable address, because DNS lags behind a new container.
+    /// Like [`load`](Self::load), but for a process that starts `node`.
+    ///
+    /// A node with stored data and a `listen` address needs no name to resolve, because its log
+    /// lists the members. For any other node, this waits up to `timeout` until its own name
+    /// resolves to a usable address, because DNS lags behind a new container.
     #[expect(clippy::disallowed_methods, reason = "DNS has no change notifications")]
     pub fn load_for_node(
         path: impl AsRef<Path>,
@@ -271,11 +267,19 @@ impl ClusterConfig {
         let path = path.as_ref();
         let clock = Clock::new();
         let deadline = clock.now() + timeout;
+        let file = File::parse(&read(path)?).map_err(|error| in_file(path, error.into()))?;
         let load = || {
-            let config = Self::load(path)?;
+            let config = Self::from_file(&file).map_err(|error| in_file(path, error))?;
             config.check_node_host_name(node)?;
             Ok::<_, ConfigError>(config)
         };
+
+        // Don't let a silent name server hold up a node that can do without it.
+        if let Ok(config) = resolver::within(OPTIONAL_LOOK_UP_TIMEOUT, load)
+            && (config.can_start_without_names(node) || config.unresolved_names().next().is_none())
+        {
+            return Ok(config);
+        }
 
         let mut has_warned = false;
         loop {
@@ -305,13 +309,10 @@ impl ClusterConfig {
         let (Some(entry), Some(names)) = (self.entry(node), self.names.of_node(node)) else {
             return Ok(());
         };
-        let unresolved = entry
-            .addresses()
-            .all()
-            .find_map(|address| self.names.name_of_placeholder(address));
-        if let Some(name) = unresolved {
-            return Err(look_up_error(name));
+        if entry.resolved_addresses().is_none() && self.can_start_without_names(node) {
+            return Ok(());
         }
+        self.require_addresses(entry)?;
 
         let ip = entry.peers.ip();
         let why = if ip.is_loopback() && self.remote_nodes().next().is_some() {
@@ -323,6 +324,81 @@ impl ClusterConfig {
         };
         let name = names.peers.clone();
         Err(Problem::UnusableAddress { name, ip, why }.into())
+    }
+
+    /// Whether `node` can open its sockets and find the members if no name resolves.
+    fn can_start_without_names(&self, node: NodeId) -> bool {
+        let has_files = |path| std::fs::read_dir(path).is_ok_and(|mut it| it.next().is_some());
+        self.entry(node).is_some_and(|entry| entry.listen.is_some())
+            // Kernel bypass picks out datagrams by the advertised address.
+            && !Provider::is_bypassing(&self.datapath)
+            && self.is_durable()
+            && self.node_dir(node).is_ok_and(has_files)
+    }
+
+    /// Fails unless all names in `entry` have resolved.
+    #[doc(hidden)]
+    pub fn require_addresses(&self, entry: &NodeEntry) -> Result<(), ConfigError> {
+        let unresolved = entry
+            .addresses()
+            .all()
+            .find_map(|address| self.names.name_of_placeholder(address));
+        unresolved.map_or(Ok(()), |name| Err(look_up_error(name)))
+    }
+
+    /// Resolves the host names again, which blocks for up to 2 s. A name that doesn't resolve keeps
+    /// its address.
+    #[doc(hidden)]
+    pub fn look_up_again(&mut self) {
+        let found = resolver::within(OPTIONAL_LOOK_UP_TIMEOUT, || {
+            self.names.start_look_ups();
+            self.names.look_up()
+        });
+        for entry in &mut self.nodes {
+            if let Some(candidates) = found.nodes.get(&entry.node()) {
+                entry.set_addresses(candidates[0]);
+            }
+        }
+        self.set_role_addresses(&found);
+    }
+
+    /// Adopts the addresses of the aggregator, gateway and router that a lookup has found.
+    #[doc(hidden)]
+    pub fn set_role_addresses(&mut self, found: &Resolved) {
+        self.aggregator.address = found.aggregator.unwrap_or(self.aggregator.address);
+        if let Some(gateway) = &mut self.gateway {
+            gateway.address = found.gateway.unwrap_or(gateway.address);
+        }
+        if let Some(router) = &mut self.router {
+            router.address = found.router.unwrap_or(router.address);
+        }
+    }
+
+    /// Gives this machine its real address, if its name is an [alias](this_machine::is_alias) for
+    /// loopback although the cluster spans machines.
+    fn resolve_alias(&mut self) -> Result<(), Problem> {
+        let peers = self.nodes.iter().map(|entry| entry.peers);
+        self.names.other_machines = peers.filter(|peer| !peer.ip().is_loopback()).collect();
+        if self.names.other_machines.is_empty() {
+            return Ok(());
+        }
+
+        let mut has_alias = (self.forwarders().into_iter())
+            .chain(self.aggregator())
+            .any(this_machine::is_alias);
+        for entry in &mut self.nodes {
+            if entry.addresses().all().any(this_machine::is_alias)
+                && let Some(names) = self.names.of_node(entry.node())
+            {
+                // If there is no route to the others yet, the node must not advertise the alias.
+                entry.set_addresses(names.placeholders().map_err(Problem::LookUp)?);
+                has_alias = true;
+            }
+        }
+        if has_alias {
+            self.look_up_again();
+        }
+        Ok(())
     }
 
     /// Yields the host names that didn't resolve, at most one per node or network role.
@@ -342,7 +418,10 @@ impl ClusterConfig {
 
     /// Maps IPv4 multicast groups, such as the defaults, into ff15::/16 if all nodes use IPv6.
     fn map_groups_to_ipv6(&mut self) {
-        if !self.nodes.iter().all(|entry| entry.peers.ip().is_ipv6()) {
+        // A placeholder is an IPv6 address, but says nothing about the node's.
+        let peers = self.nodes.iter().map(|entry| entry.peers);
+        let mut known = peers.filter(|peer| !host::is_placeholder(*peer)).peekable();
+        if known.peek().is_none() || !known.all(|peer| peer.ip().is_ipv6()) {
             return;
         }
 
@@ -383,18 +462,15 @@ impl ClusterConfig {
             config.nodes = discovered.entries;
             config.names.nodes = discovered.names;
         }
+        config.resolve_alias()?;
         config.map_groups_to_ipv6();
 
         let validation = config.validate_all();
 
-        // Report an unresolved name if no node resolved, or if it may be why a key is required:
-        // placeholders look like remote addresses.
-        let should_report_name = matches!(validation, Err(Problem::NoKey { .. }))
-            || config
-                .nodes
-                .iter()
-                .all(|entry| host::is_placeholder(entry.requests));
-        if should_report_name && let Some(name) = config.unresolved_names().next() {
+        // Placeholders look like remote addresses, so one may be why a key is required.
+        if matches!(validation, Err(Problem::NoKey { .. }))
+            && let Some(name) = config.unresolved_names().next()
+        {
             return Err(look_up_error(name));
         }
 
@@ -471,7 +547,15 @@ impl TryFrom<File> for ClusterConfig {
     type Error = ConfigError;
 
     fn try_from(file: File) -> Result<Self, ConfigError> {
-        resolver::within(LOOK_UP_TIMEOUT, || Self::from_file(&file))
+        resolver::within(LOOK_UP_TIMEOUT, || {
+            let config = Self::from_file(&file)?;
+            // A client needs one node to start from.
+            let is_unresolved = |entry: &NodeEntry| host::is_placeholder(entry.requests);
+            if config.nodes.iter().all(is_unresolved) {
+                config.require_addresses(&config.nodes[0])?;
+            }
+            Ok(config)
+        })
     }
 }
 
@@ -1007,10 +1091,11 @@ impl ClusterConfig {
 
     fn interface(&self) -> Interface {
         if self.interface == "auto" {
-            return self
-                .remote_nodes()
-                .next()
-                .map_or(Interface::Loopback, Interface::Toward);
+            // If no name has resolved, the default route is the best guess.
+            let is_unresolved = |entry: &NodeEntry| host::is_placeholder(entry.peers);
+            let guess = self.nodes.iter().all(is_unresolved).then_some(ANYWHERE);
+            let remote = self.remote_nodes().next().or(guess);
+            return remote.map_or(Interface::Loopback, Interface::Toward);
         }
         let Ok(interface) = self.interface.parse();
         interface
@@ -1099,7 +1184,8 @@ impl ClusterConfig {
         NodeConfig {
             group: GroupId(self.group),
             boot_id,
-            addresses: entry.map(NodeEntry::addresses),
+            // Until its name resolves, a node keeps the addresses in the membership.
+            addresses: entry.and_then(NodeEntry::resolved_addresses),
             accept_changed_replies: entry.and_then(|entry| entry.accept_changed_replies),
             forwarders: self.forwarders(),
             registers: self.router.is_some(),
@@ -1259,6 +1345,21 @@ impl ClusterConfig {
     pub fn spin(&self) -> Duration {
         Duration::from_micros(self.spin_us)
     }
+}
+
+fn read(path: &Path) -> Result<String, Problem> {
+    crate::trusted::read_to_string(path).map_err(|error| match error.downcast() {
+        Ok(untrusted) => Problem::Untrusted(untrusted),
+        Err(source) => Problem::Unreadable {
+            path: path.to_owned(),
+            source,
+        },
+    })
+}
+
+fn in_file(path: &Path, error: ConfigError) -> ConfigError {
+    let path = path.to_owned();
+    Problem::InFile { path, error }.into()
 }
 
 fn check_servers(servers: &[Address]) -> Result<(), Problem> {

@@ -22,8 +22,8 @@ pub struct NodeEntry {
     pub accept_changed_replies: Option<LogIndex>,
     /// Where to bind the `requests` socket, if not at the advertised address.
     ///
-    /// The node's other ports are shifted by the same offset, and port 0 keeps the advertised
-    /// ports. `0.0.0.0` binds all IPv4 addresses, and `::` all IPv4 and IPv6 addresses.
+    /// The node's other sockets use the same IP address, and port 0 keeps the advertised port.
+    /// `0.0.0.0` binds all IPv4 addresses, and `::` all IPv4 and IPv6 addresses.
     pub listen: Option<Address>,
     /// Where the node receives unicast requests, and the source address of its replies.
     pub requests: Address,
@@ -32,6 +32,9 @@ pub struct NodeEntry {
     pub group_requests: Option<Address>,
     /// The address for traffic between nodes.
     pub peers: Address,
+    /// Whether `peers` comes from `advertise`, as the port after `requests`. Its socket then binds
+    /// the port after that of `listen`, whereas an explicit port is bound as it is.
+    pub has_implicit_peers: bool,
     /// Where the node serves `/metrics` over HTTP.
     pub metrics: Option<Address>,
 }
@@ -44,7 +47,8 @@ section! {
         /// The address at which clients and other nodes reach this node. Shorthand for setting
         /// `requests` to this address, and `peers` to the next port on the same host.
         pub(super) advertise: Option<Address> = None, read "host::optional", common true;
-        /// The address to bind, if it differs from the advertised one. The port is optional.
+        /// The address to bind, if it differs from the advertised one. The port is optional, and
+        /// doesn't affect a port that is set in `peers` or `group_requests`.
         /// `0.0.0.0` binds all IPv4 addresses, and `::` all IPv4 and IPv6 addresses.
         pub(super) listen: Option<Address> = None, read "host::listen", common true;
         /// The address at which the node serves `/metrics` over HTTP.
@@ -75,17 +79,20 @@ section! {
 
 impl From<NodeEntry> for NodeSection {
     fn from(entry: NodeEntry) -> Self {
+        // Spelling out an implicit `peers` would change the port that the node binds.
+        let is_shorthand = entry.has_implicit_peers && entry.peers == next_port(entry.requests);
+        let if_explicit = |address| (!is_shorthand).then_some(address);
         Self {
             id: Some(entry.id),
-            advertise: None,
+            advertise: is_shorthand.then_some(entry.requests),
             listen: entry.listen,
             metrics: entry.metrics,
             join: entry.join,
             learner: entry.learner,
             accept_changed_replies: entry.accept_changed_replies,
-            requests: Some(entry.requests),
+            requests: if_explicit(entry.requests),
             group_requests: entry.group_requests,
-            peers: Some(entry.peers),
+            peers: if_explicit(entry.peers),
         }
     }
 }
@@ -131,11 +138,12 @@ impl TryFrom<NodeSection> for NodeEntry {
             Some(_) => None,
             None => advertise.or(listen.filter(Address::is_host)),
         };
-        let next_port =
-            shorthand.map(|address| Address::new(address.ip(), address.port().wrapping_add(1)));
+        let has_implicit_peers = peers.is_none();
         let missing = |key| NodeSectionError::MissingAddress { id, key };
         let requests = requests.or(shorthand).ok_or_else(|| missing("requests"))?;
-        let peers = peers.or(next_port).ok_or_else(|| missing("peers"))?;
+        let peers = peers
+            .or(shorthand.map(next_port))
+            .ok_or_else(|| missing("peers"))?;
 
         Ok(Self {
             id,
@@ -146,9 +154,14 @@ impl TryFrom<NodeSection> for NodeEntry {
             requests,
             group_requests,
             peers,
+            has_implicit_peers,
             metrics,
         })
     }
+}
+
+fn next_port(address: Address) -> Address {
+    Address::new(address.ip(), address.port().wrapping_add(1))
 }
 
 /// Deserializes `nodes`. A DNS name yields an empty list, and is resolved later.
@@ -202,12 +215,24 @@ impl NodeEntry {
         let Some(listen) = self.listen else {
             return address;
         };
-        let port_offset = if listen.port() == 0 {
-            0
-        } else {
-            listen.port().wrapping_sub(self.requests.port())
-        };
-        Address::new(listen.ip(), address.port().wrapping_add(port_offset))
+        match listen.port() {
+            0 => Address::new(listen.ip(), address.port()),
+            _ if address == self.requests => listen,
+            _ if address == self.peers && self.has_implicit_peers => next_port(listen),
+            _ => Address::new(listen.ip(), address.port()),
+        }
+    }
+
+    /// Returns the node's addresses, or `None` if one of its names didn't resolve.
+    #[doc(hidden)]
+    pub fn resolved_addresses(&self) -> Option<Addresses> {
+        Some(self.addresses()).filter(|addresses| !addresses.all().any(host::is_placeholder))
+    }
+
+    pub(crate) fn set_addresses(&mut self, addresses: Addresses) {
+        self.peers = addresses.peers;
+        self.requests = addresses.requests;
+        self.group_requests = addresses.group_requests;
     }
 
     #[doc(hidden)]

@@ -111,6 +111,7 @@ impl LocalPorts {
             requests,
             group_requests: Some(group_requests),
             peers,
+            has_implicit_peers: false,
             metrics: None,
         }
     }

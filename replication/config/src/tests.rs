@@ -762,6 +762,10 @@ fn listening_and_advertised_addresses_are_separate() {
         "192.0.2.1:9001 0.0.0.0:7401"
     );
     assert_eq!(
+        peers("listen = '0.0.0.0:7400'\nadvertise = '192.0.2.1:9000'\npeers = '192.0.2.1:9001'"),
+        "192.0.2.1:9001 0.0.0.0:9001"
+    );
+    assert_eq!(
         peers("listen = '::'\nadvertise = '192.0.2.1:9000'"),
         "192.0.2.1:9001 [::]:9001"
     );
@@ -775,6 +779,15 @@ fn listening_and_advertised_addresses_are_separate() {
             node(keys).unwrap_err().to_string().contains(advice),
             "{keys}"
         );
+    }
+}
+
+#[test]
+fn a_written_file_binds_the_same_ports() {
+    for peers in ["", "peers = '192.0.2.1:9001'"] {
+        let node = "[[nodes]]\nid = 1\nlisten = '0.0.0.0:7400'\nadvertise = '192.0.2.1:9000'";
+        let config = ClusterConfig::parse(&format!("insecure = true\n{node}\n{peers}")).unwrap();
+        assert_eq!(ClusterConfig::parse(&config.to_toml()).unwrap(), config);
     }
 }
 

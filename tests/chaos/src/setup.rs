@@ -315,6 +315,7 @@ impl Setup {
             requests: at(PORT),
             group_requests: Some(at(PORT + 1)),
             peers: at(PORT + 2),
+            has_implicit_peers: false,
             metrics: None,
         }
     }

@@ -1,9 +1,13 @@
 //! Authenticated clusters on cloud-style networks: DNS names, moving hosts, IPv6, NAT and tunnels.
 //! Each test re-executes itself in new namespaces, whose teardown kills all its processes.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::thread;
 
 use ::chaos::namespaces::{HOSTS, Namespaces, namespace_command, sh};
@@ -324,6 +328,190 @@ fn up_works_without_any_multicast_route() {
     assert_eq!(Up::start(&[]).kv(&["incr", "n"]).good().trim(), "1");
 }
 
+/// As in Kubernetes, a replaced node has a new address, while its name still has the old one, or
+/// none. In the second round, no name resolves at all.
+#[test]
+fn a_node_starts_and_answers_its_probes_whatever_its_name_says() {
+    let Some(mut site) = Site::enter(Network::Bridge) else {
+        return;
+    };
+    let keys = |id| format!("listen = '0.0.0.0'\nadvertise = 'n{id}.test:7400'\n{METRICS}");
+    let config = format!("data_dir = '/run/data'{}", nodes(keys));
+    configure(&config);
+    site.run(NODES[2]);
+    until("a waiting node is live", || probe(NODES[2], "livez").0);
+    let (is_ready, reason) = probe(NODES[2], "readyz");
+    assert!(!is_ready && reason.contains("it has no data"), "{reason}");
+
+    site.start(&config, &NODES[..2]);
+    let load = load();
+    for is_stale in [true, false] {
+        until("the node is ready", || probe(NODES[2], "readyz").0);
+        let old_names = fs::read_to_string(HOSTS).unwrap();
+        site.kill(NODES[2]);
+        let at = site.namespaces.move_host(NODES[2]).unwrap();
+        let new_names = fs::read_to_string(HOSTS).unwrap();
+        fs::write(HOSTS, if is_stale { &old_names } else { "" }).unwrap();
+
+        site.run(NODES[2]);
+        until("the replaced node is ready", || probe(NODES[2], "readyz").0);
+        load.answered(100);
+
+        fs::write(HOSTS, new_names).unwrap();
+        let at = format!("{at}:7400");
+        until("the membership has the new address", || {
+            members().contains(&at)
+        });
+    }
+    multicast_arrives();
+    load.finish();
+}
+
+/// Debian's installer maps the machine's own name to 127.0.1.1. All hosts share one `/etc/hosts`
+/// here, so each node reads a name that only it uses for itself.
+#[test]
+fn a_name_on_the_loopback_alias_stands_for_the_machine() {
+    let Some(mut site) = Site::enter(Network::Bridge) else {
+        return;
+    };
+    sh(&format!("echo 127.0.1.1 myself >> {HOSTS}")).unwrap();
+    configure(&named().replace("n1.test", "myself"));
+    site.run(NODES[0]);
+    until("node 1 has read the file", || {
+        site.processes[0].log_tail().contains("node started")
+    });
+
+    site.start(&named(), &NODES[1..]);
+    on_clients(|| {
+        run([
+            "cluster",
+            "transfer",
+            "1",
+            "--config",
+            CONFIG,
+            "--timeout",
+            "60",
+        ])
+    })
+    .good();
+    let load = load();
+    load.answered(100);
+    load.finish();
+    assert!(!members().contains("127.0.1.1"), "{}", members());
+}
+
+#[test]
+fn a_server_waits_for_the_names_of_the_nodes() {
+    let Some(mut site) = Site::enter(Network::Bridge) else {
+        return;
+    };
+    site.start(&named(), &NODES);
+    let names = fs::read_to_string(HOSTS).unwrap();
+    fs::write(HOSTS, "").unwrap();
+
+    let servers = [
+        &["http"][..],
+        &["redis"],
+        &["cluster", "backup", "/run/archive", "--follow"],
+    ];
+    let servers = servers.map(|arguments| {
+        let log = format!("/run/{}.log", arguments[0]);
+        let output = fs::File::create(&log).unwrap();
+        let mut command = Command::new(program());
+        command.args(arguments).args(["--config", CONFIG]);
+        command.stdout(output.try_clone().unwrap()).stderr(output);
+        (command.spawn().unwrap(), log)
+    });
+    let has_logged = |log: &str, text: &str| fs::read_to_string(log).unwrap().contains(text);
+    for (_, log) in &servers {
+        until("the server waits", || {
+            has_logged(log, "waiting until the name")
+        });
+    }
+
+    let [http, (mut redis, _), archiver] = servers;
+    signal(redis.id(), libc::SIGTERM);
+    assert_eq!(
+        redis.wait().unwrap().code(),
+        Some(1),
+        "it handles the signal"
+    );
+
+    fs::write(HOSTS, names).unwrap();
+    for ((mut server, log), text) in [(http, "listening on"), (archiver, "up to date")] {
+        until("the server has started", || has_logged(&log, text));
+        signal(server.id(), libc::SIGTERM);
+        assert!(server.wait().unwrap().success());
+    }
+}
+
+/// A published port forwards from the host's loopback address, and may have another number.
+#[test]
+fn a_node_replies_through_a_port_that_is_published_on_loopback() {
+    let Some(mut site) = Site::enter(Network::Bridge) else {
+        return;
+    };
+    let keys = |id| {
+        format!(
+            "listen = '0.0.0.0:7400'\nrequests = '127.0.0.1:75{id}0'\npeers = 'n{id}.test:7401'"
+        )
+    };
+    for id in 1..=3 {
+        on_clients(|| publish(7500 + 10 * id, &format!("n{id}.test:7400")));
+    }
+    site.start(&format!("fan_out = 'unicast'{}", nodes(keys)), &NODES);
+
+    let load = load();
+    load.answered(100);
+    load.finish();
+}
+
+/// Relays datagrams from a loopback port to `target` and back, as `docker-proxy` does.
+fn publish(port: u16, target: &str) {
+    let published = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).unwrap());
+    let target = target.to_owned();
+    let open_flow = move |published: &Arc<UdpSocket>, client: SocketAddr| {
+        let flow = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+        flow.connect(&target).unwrap();
+        let (replies, published) = (flow.try_clone().unwrap(), Arc::clone(published));
+        thread::spawn(move || {
+            let mut datagram = [0; 2048];
+            loop {
+                // An error only means that the node hasn't started yet.
+                if let Ok(len) = replies.recv(&mut datagram) {
+                    _ = published.send_to(&datagram[..len], client);
+                }
+            }
+        });
+        flow
+    };
+
+    thread::spawn(move || {
+        let mut flows = BTreeMap::new();
+        let mut datagram = [0; 2048];
+        while let Ok((len, client)) = published.recv_from(&mut datagram) {
+            let flow = flows
+                .entry(client)
+                .or_insert_with(|| open_flow(&published, client));
+            _ = flow.send(&datagram[..len]);
+        }
+    });
+}
+
+const METRICS: &str = "metrics = '0.0.0.0:7409'";
+
+/// Returns whether a health check of `host` succeeds, and the response.
+fn probe(host: Host, path: &str) -> (bool, String) {
+    let ask = || {
+        Namespaces::move_thread(host)?;
+        let mut stream = TcpStream::connect("127.0.0.1:7409")?;
+        write!(stream, "GET /{path} HTTP/1.1\r\n\r\n")?;
+        std::io::read_to_string(stream)
+    };
+    let response = thread::scope(|scope| scope.spawn(ask).join().unwrap()).unwrap_or_default();
+    (response.starts_with("HTTP/1.1 200 "), response)
+}
+
 /// Hosts in namespaces, and their processes.
 struct Site {
     namespaces: Namespaces,
@@ -379,10 +567,14 @@ impl Site {
         until("a node leads", || status()["leader"].is_u64());
     }
 
-    fn run(&mut self, host: Host) {
+    fn kill(&mut self, host: Host) {
         for old in self.processes.iter_mut().filter(|old| old.host == host) {
             old.kill();
         }
+    }
+
+    fn run(&mut self, host: Host) {
+        self.kill(host);
         let mut process = Process::new(host, Path::new("/run"));
         process
             .start(&[], program(), Path::new(CONFIG), &[])

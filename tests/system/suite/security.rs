@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hovercraft_config::keys::create_client;
 use hovercraft_config::{ClusterConfig, Durability, FanOut};
 use hovercraft_control::admin::Operator;
-use hovercraft_control::metrics::{MetricsServer, Subject};
+use hovercraft_control::metrics::MetricsServer;
 use hovercraft_core::admin::{AdminCommand, Query};
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
@@ -611,8 +611,8 @@ fn another_user_needs_the_token_for_metrics() {
         .unwrap()
         .and_then(|keys| keys.metrics_token())
         .unwrap();
-    let server = MetricsServer::start(any, Subject::Node(NodeId(1)), options)
-        .expect("the server can be started");
+    let server =
+        MetricsServer::start(any, options.nodes[0].1, options).expect("the server can be started");
 
     prerequisites::require!(
         "root",

@@ -107,9 +107,9 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
 fn serve(args: Args) -> Result<(), Failure> {
     drop_granted_capabilities()?;
     start_logging();
-    let mut config = args.cluster.load()?;
+    let mut signals = StopSignals::listen()?;
+    let mut config = args.cluster.load_when_resolved(&mut signals)?;
     configure(&mut config);
-    let signals = StopSignals::listen()?;
 
     let scheme = if args.tls_cert.is_some() {
         "rediss"

@@ -148,9 +148,9 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
 
     let app = args.service.app()?;
-    let mut options = args.client.options()?;
+    let mut signals = StopSignals::listen()?;
+    let mut options = args.client.options_when_resolved(&mut signals)?;
     app.add_service_identity(&mut options)?;
-    let signals = StopSignals::listen()?;
     let server = Server::new(app, options, access)
         .map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;
 

@@ -6,6 +6,7 @@ use hovercraft_control::roles::{self, RoleStartError, StartedRole};
 use r2p2::Address;
 
 use super::bypass;
+use crate::command::load_when_resolved;
 use crate::logging;
 use crate::output::Failure;
 use crate::signals::StopSignals;
@@ -108,13 +109,12 @@ impl NetworkRole {
 
 fn run(kind: NetworkRole, config_paths: &[PathBuf]) -> Result<ExitCode, Failure> {
     logging::start();
+    let mut signals = StopSignals::listen()?;
     let configs: Vec<ClusterConfig> = config_paths
         .iter()
-        .map(ClusterConfig::load)
-        .collect::<Result<_, _>>()
-        .map_err(Failure::usage)?;
+        .map(|path| load_when_resolved(path, &mut signals))
+        .collect::<Result<_, _>>()?;
 
-    let signals = StopSignals::listen()?;
     // A role with a raw socket drops its capabilities once it has opened that. Validation rules out
     // kernel bypass for it, so there is no datapath to attach.
     if let Some(address) = kind.address(&configs[0])

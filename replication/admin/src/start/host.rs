@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use hovercraft_core::id::Incarnation;
 use hovercraft_core::membership::Addresses;
+use hovercraft_core::node::StatusReport;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::storage::Identity;
 use r2p2::Address;
@@ -23,6 +24,15 @@ pub trait Host: Transport {
 
     /// Sends a datagram from `socket`.
     fn send(&mut self, socket: Socket, to: Address, packet: Bytes);
+
+    /// Returns whether the node's own process has asked for its status since the last call, as its
+    /// health checks do. The answer goes to [`Host::answer_status`].
+    fn take_status_request(&mut self) -> bool {
+        false
+    }
+
+    /// Passes the node's status to its own process.
+    fn answer_status(&mut self, _status: &StatusReport) {}
 
     /// Returns whether the node was asked to stop.
     fn is_stopping(&self) -> bool;

@@ -391,6 +391,11 @@ impl Transport for Listener<'_> {
                 }
             }
 
+            if self.host.take_status_request() {
+                let status = self.status();
+                self.host.answer_status(&status);
+            }
+
             if is_interrupted(self) {
                 Err(io::ErrorKind::Interrupted.into())
             } else {

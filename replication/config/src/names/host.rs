@@ -3,7 +3,7 @@
 //! A stopped container disappears from DNS, but the other nodes must still start, so an
 //! unresolvable name gets a placeholder address.
 
-use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Deserializer, de};
@@ -87,6 +87,15 @@ pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
+/// Whether a wildcard socket may send from `ip`, which is one of this machine's addresses.
+///
+/// Every container has its own `localhost`, so a process that advertises that address may be behind
+/// a published port, and the kernel refuses to send from it to the machine outside. On real
+/// loopback, it's the default source anyway.
+pub fn may_be_source(ip: IpAddr) -> bool {
+    ip != Ipv4Addr::LOCALHOST && ip != Ipv6Addr::LOCALHOST
+}
+
 pub(crate) fn is_name(text: &str) -> bool {
     text.parse::<Address>().is_err()
 }
@@ -111,7 +120,8 @@ pub(crate) fn placeholder(text: &str) -> Result<Address, LookUpError> {
     Ok(Address::v6((DISCARD_PREFIX | hash >> 64).into(), port))
 }
 
-pub(crate) fn is_placeholder(address: Address) -> bool {
+/// Whether `address` stands in for a name that didn't resolve.
+pub fn is_placeholder(address: Address) -> bool {
     address.ipv6().to_bits() >> 64 == DISCARD_PREFIX >> 64
 }
 

@@ -3,6 +3,7 @@
 pub mod host;
 pub(crate) mod resolver;
 pub(crate) mod srv;
+pub(crate) mod this_machine;
 
 use std::collections::BTreeMap;
 
@@ -25,6 +26,8 @@ pub struct Names {
     pub gateway: Option<String>,
     /// The router's `host:port`.
     pub router: Option<String>,
+    /// The nodes that weren't on loopback when the file was read, including unresolved ones.
+    pub(crate) other_machines: Vec<Address>,
 }
 
 /// A node's addresses as written in the file. At least one is a host name.
@@ -70,12 +73,13 @@ impl Names {
             aggregator: role_name("aggregator"),
             gateway: role_name("gateway"),
             router: role_name("router"),
+            other_machines: Vec::new(),
         }
     }
 
     /// Whether the configuration has only IP addresses.
     pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+        self.discovery.is_none() && self.iter_names().next().is_none()
     }
 
     /// Returns `node`'s names, or `None` if it only has IP addresses.
@@ -159,7 +163,7 @@ impl Names {
     /// Resolves the names of all nodes and network roles. May block for seconds.
     pub fn look_up(&self) -> Resolved {
         let role = |name: &Option<String>| host::look_up(name.as_ref()?).ok();
-        Resolved {
+        let mut found = Resolved {
             nodes: self
                 .nodes
                 .iter()
@@ -168,7 +172,11 @@ impl Names {
             aggregator: role(&self.aggregator),
             gateway: role(&self.gateway),
             router: role(&self.router),
+        };
+        if !self.other_machines.is_empty() {
+            found.replace_alias(&self.other_machines);
         }
+        found
     }
 
     /// Resolves [`discovery`](Self::discovery), if set, to the nodes' `requests` addresses.
@@ -185,6 +193,40 @@ impl Names {
             .iter()
             .filter_map(|target| host::look_up(target).ok())
             .collect())
+    }
+}
+
+impl Resolved {
+    /// Replaces [the alias](this_machine::is_alias) for this machine with the address that the other
+    /// machines see. Without a route to any of them, such a name counts as unresolved.
+    fn replace_alias(&mut self, other_machines: &[Address]) {
+        let current = self.nodes.values().flatten().map(|node| node.peers);
+        let others = current
+            .chain(other_machines.iter().copied())
+            .filter(|other| !other.ip().is_loopback() && !host::is_placeholder(*other));
+        let own_ip = this_machine::address_towards(others);
+        let replace = |address: Address| {
+            if this_machine::is_alias(address) {
+                own_ip.map(|ip| Address::new(ip, address.port()))
+            } else {
+                Some(address)
+            }
+        };
+        let replace_all = |node: &Addresses| {
+            Some(Addresses {
+                peers: replace(node.peers)?,
+                requests: replace(node.requests)?,
+                group_requests: node.group_requests.and_then(replace),
+            })
+        };
+
+        self.nodes.retain(|_, candidates| {
+            *candidates = candidates.iter().filter_map(replace_all).collect();
+            !candidates.is_empty()
+        });
+        for role in [&mut self.aggregator, &mut self.gateway, &mut self.router] {
+            *role = role.and_then(replace);
+        }
     }
 }
 
@@ -225,6 +267,16 @@ impl NodeNames {
             requests,
             group_requests,
             peers,
+        })
+    }
+
+    /// Returns the addresses that stand in for these names while they don't resolve.
+    pub(crate) fn placeholders(&self) -> Result<Addresses, LookUpError> {
+        let stand_in = |text: &str| text.parse().or_else(|_| host::placeholder(text));
+        Ok(Addresses {
+            peers: stand_in(&self.peers)?,
+            requests: stand_in(&self.requests)?,
+            group_requests: self.group_requests.as_deref().map(stand_in).transpose()?,
         })
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::srv;
+use super::{srv, this_machine};
 
 /// IP addresses, or SRV targets.
 type Answer = Result<Vec<String>, ResolveError>;
@@ -84,6 +84,10 @@ pub(super) fn look_up(name: &str) -> Answer {
 fn query(name: &str) -> Answer {
     if srv::is_srv_name(name) {
         return srv::query(name);
+    }
+    let own = this_machine::addresses_under_full_name(name);
+    if !own.is_empty() {
+        return Ok(own.iter().map(IpAddr::to_string).collect());
     }
     let addresses = (name, 0)
         .to_socket_addrs()

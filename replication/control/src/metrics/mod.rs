@@ -6,9 +6,10 @@
 //! | `/livez` | 200 if the process is responsive |
 //! | `/readyz` | 200 if it also participates fully in the group, otherwise 503 with the reason |
 //!
-//! A [`MetricsServer`] answers a request by querying the process's status over UDP, as an operator
-//! would, so metrics cost nothing until they're scraped. The server keeps running while its node
-//! restarts, but only `/livez` succeeds during that time.
+//! A [`MetricsServer`] asks for the status only when a request arrives, so metrics cost nothing
+//! until they're scraped. It asks a node's network thread in-process, because the node's configured
+//! address may be outdated or behind a NAT, and it asks a network role over loopback. The server
+//! keeps running while its node restarts, but only `/livez` succeeds during that time.
 //!
 //! `/metrics` requires a bearer token derived from the cluster key. Over loopback, root and the
 //! user that runs the process don't need the token, because they can read the key anyway.
@@ -47,16 +48,18 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The process whose metrics are served.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Subject {
-    /// A node.
-    Node(NodeId),
-    /// The gateway, router or aggregator at this address.
-    Role(Address),
+pub(crate) enum Subject {
+    Node {
+        replica: LocalReplica,
+        /// Returns why the node isn't running, or `None` if it is.
+        outage: Box<dyn Fn() -> Option<String> + Send>,
+    },
+    /// A gateway, router or aggregator.
+    Role {
+        address: Address,
+        options: Box<ClientOptions>,
+    },
 }
-
-/// Returns why the [`Subject`] isn't running, or `None` if it is.
-pub(crate) type OutageCheck = Box<dyn Fn() -> Option<String> + Send>;
 
 /// Renders the metrics of an in-process node and its service, without using the network.
 pub(crate) async fn collect(group: GroupId, node: NodeId, local: &LocalReplica) -> String {
@@ -97,28 +100,17 @@ impl MetricsListener {
         })
     }
 
-    /// Starts serving. Pass `local` for an in-process node, to include its service's metrics.
     pub(crate) fn serve(
         self,
         subject: Subject,
-        local: Option<LocalReplica>,
-        options: ClientOptions,
-        outage: OutageCheck,
+        keys: &KeySource,
     ) -> Result<MetricsServer, MetricsError> {
-        let keys = options.keys.clone();
-        let options = ClientOptions {
-            timeout: STATUS_TIMEOUT,
-            ..options
-        };
         let mut reporter = Reporter {
             subject,
-            local,
-            options,
-            outage_reason: outage,
             clock: Clock::new(),
             cached: None,
         };
-        self.spawn(&keys, move |request| reporter.respond(request))
+        self.spawn(keys, move |request| reporter.respond(request))
     }
 
     /// Spawns the server thread.
@@ -155,13 +147,21 @@ impl MetricsListener {
 }
 
 impl MetricsServer {
-    /// Serves `subject`'s metrics at `address`, using `options` to query its status.
+    /// Serves the metrics of the network role at `role`, using `options` to query its status.
     pub fn start(
         address: Address,
-        subject: Subject,
+        role: Address,
         options: ClientOptions,
     ) -> Result<Self, MetricsError> {
-        MetricsListener::bind(address)?.serve(subject, None, options, Box::new(|| None))
+        let keys = options.keys.clone();
+        let subject = Subject::Role {
+            address: role,
+            options: Box::new(ClientOptions {
+                timeout: STATUS_TIMEOUT,
+                ..options
+            }),
+        };
+        MetricsListener::bind(address)?.serve(subject, &keys)
     }
 
     /// Returns the address that the server is listening on.
@@ -188,9 +188,6 @@ enum Report {
 
 struct Reporter {
     subject: Subject,
-    local: Option<LocalReplica>,
-    options: ClientOptions,
-    outage_reason: OutageCheck,
     clock: Clock,
     cached: Option<CachedReport>,
 }
@@ -203,10 +200,13 @@ struct CachedReport {
 impl Reporter {
     fn respond(&mut self, request: Request) -> Response {
         // While the subject is restarting, the process is live but not ready.
-        match (self.outage_reason)() {
-            Some(_) if request == Request::Live => return Response::new("200 OK", "ok\n"),
-            Some(reason) => return Response::not_ready(reason),
-            None => {}
+        if let Subject::Node { outage, .. } = &self.subject
+            && let Some(reason) = outage()
+        {
+            return match request {
+                Request::Live => Response::new("200 OK", "ok\n"),
+                _ => Response::not_ready(reason),
+            };
         }
 
         let report = match self.report() {
@@ -215,14 +215,15 @@ impl Reporter {
         };
 
         if request == Request::Metrics {
-            let text = match (&report, &self.local) {
-                (Report::Node(report), Some(local)) => {
-                    text::render_node(report)
-                        + &text::render_service(report, &local.blocking_service_metrics())
-                }
-                (Report::Node(report), None) => text::render_node(report),
-                (Report::Role(status), _) => text::render_role(status),
+            let mut text = match &report {
+                Report::Node(report) => text::render_node(report),
+                Report::Role(status) => text::render_role(status),
             };
+            if let Subject::Node { replica, .. } = &self.subject
+                && let Report::Node(report) = &report
+            {
+                text += &text::render_service(report, &replica.blocking_service_metrics());
+            }
             return Response::new("200 OK", text);
         }
 
@@ -244,13 +245,17 @@ impl Reporter {
             return last.result.clone();
         }
 
-        let report = match self.subject {
-            Subject::Node(node) => {
-                admin::status(&self.options, node).map(|report| Report::Node(Box::new(report)))
-            }
-            Subject::Role(address) => admin::role_status(&self.options, address).map(Report::Role),
+        let result = match &self.subject {
+            Subject::Node { replica, .. } => match replica.blocking_status(STATUS_TIMEOUT) {
+                Some(report) => Ok(Report::Node(Box::new(report))),
+                None => Err(format!(
+                    "the node's network thread did not answer within {STATUS_TIMEOUT:?}"
+                )),
+            },
+            Subject::Role { address, options } => admin::role_status(options, *address)
+                .map(Report::Role)
+                .map_err(|error| error.to_string()),
         };
-        let result = report.map_err(|error| error.to_string());
         self.cached = Some(CachedReport {
             fetched_at: self.clock.now(),
             result: result.clone(),
@@ -272,6 +277,8 @@ mod tests {
     use hovercraft_config::ClusterConfig;
 
     const ANY: Address = Address::v4(Ipv4Addr::LOCALHOST, 0);
+    /// The discard port.
+    const NOBODY: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
 
     fn ask(server: &MetricsServer, request: &[u8]) -> String {
         let mut stream = TcpStream::connect(server.address()).unwrap();
@@ -299,7 +306,7 @@ mod tests {
             ..ClusterConfig::default()
         }
         .client_options();
-        let server = MetricsServer::start(ANY, Subject::Role(gateway.address()), options).unwrap();
+        let server = MetricsServer::start(ANY, gateway.address(), options).unwrap();
 
         let reply = ask(&server, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
         assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
@@ -335,7 +342,7 @@ mod tests {
             ..ClusterConfig::default()
         }
         .client_options();
-        let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
+        let server = MetricsServer::start(ANY, NOBODY, options).unwrap();
 
         for (request, status) in [
             (&b"\x00\x01 noise\r\n\r\n"[..], "400"),
@@ -366,7 +373,7 @@ mod tests {
             ..ClusterConfig::default()
         }
         .client_options();
-        let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
+        let server = MetricsServer::start(ANY, NOBODY, options).unwrap();
 
         // Exceeding the limit evicts the oldest connection.
         let connect = |_| TcpStream::connect(server.address()).unwrap();

@@ -22,7 +22,7 @@ use hovercraft_core::storage::{Data, Storage as _, StorageError, Stored, io_erro
 use hovercraft_platform::entropy;
 use hovercraft_platform::process::build_id;
 use hovercraft_runtime::client::Connection;
-use hovercraft_runtime::node::{Endpoint, StartError, WaitingSockets, stale_store};
+use hovercraft_runtime::node::{Endpoint, LocalReplica, StartError, WaitingSockets, stale_store};
 use hovercraft_runtime::storage::{self, DiskStorage, Safety, store_config};
 use hovercraft_storage::directory::MANIFEST;
 use r2p2::{Address, Instant};
@@ -174,13 +174,14 @@ impl UnidentifiedNode {
         &mut self,
         config: &ClusterConfig,
         endpoint: &mut Endpoint,
+        local: &LocalReplica,
         should_keep_waiting: &mut dyn FnMut() -> bool,
     ) -> Result<Option<Startup>, StartError> {
         let mut host = WaitingHost {
             node: self.start.node,
             files: &mut self.files,
             connection: Connection::open(&config.client_options().for_reports())?,
-            sockets: WaitingSockets::new(config, endpoint).map_err(StartError::Thread)?,
+            sockets: WaitingSockets::new(config, endpoint, local).map_err(StartError::Thread)?,
             should_keep_waiting,
             is_stopping: false,
             next_data_check: Instant::ZERO,
@@ -342,6 +343,14 @@ impl Host for WaitingHost<'_> {
 
     fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
         self.sockets.send(socket, to, packet);
+    }
+
+    fn take_status_request(&mut self) -> bool {
+        self.sockets.take_status_request()
+    }
+
+    fn answer_status(&mut self, status: &StatusReport) {
+        self.sockets.answer_status(status);
     }
 
     fn is_stopping(&self) -> bool {

@@ -2,6 +2,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use hovercraft_admin::start::Startup;
+use hovercraft_config::names::host;
 use hovercraft_config::{ClusterConfig, NodeEntry};
 use hovercraft_platform::thread::may_be_realtime;
 use hovercraft_runtime::metrics::with_prefix;
@@ -98,6 +99,11 @@ impl Launcher {
             metrics,
         } = self;
         let node = entry.node();
+        // The name may exist by now, and this run may need it to join again.
+        if entry.resolved_addresses().is_none() && lifecycle.restarts() > 0 {
+            config.look_up_again();
+            *entry = config.entry(node).copied().unwrap_or(*entry);
+        }
 
         let service = factory.create(config).map_err(StartError::Service)?;
         let versions = preflight::versions_of(name, &*service)?;
@@ -113,6 +119,17 @@ impl Launcher {
         };
         let unidentified = UnidentifiedNode::read(config, entry, &versions)?;
         let resumed = unidentified.resume()?;
+        if entry.resolved_addresses().is_none() {
+            // A node that has to join must tell the cluster where it is.
+            if resumed.is_none() {
+                config.require_addresses(entry)?;
+            }
+            tracing::warn!(
+                %node,
+                "this node's host name does not resolve yet; until it does, the node keeps its \
+                 addresses in the membership"
+            );
+        }
 
         lifecycle.stopper().attach(endpoint.waker());
         let parts = DriverParts {
@@ -153,12 +170,21 @@ impl Launcher {
         tracing::info!(
             %node,
             service = name,
-            requests = %entry.requests,
-            peers = %entry.peers,
+            requests = %shown(entry, entry.requests),
+            peers = %shown(entry, entry.peers),
             datapath,
             "node started"
         );
         Ok(run)
+    }
+}
+
+/// Returns the address to log for an advertised one, whose placeholder would only confuse.
+fn shown(entry: &NodeEntry, advertised: Address) -> Address {
+    if host::is_placeholder(advertised) {
+        entry.bind_address(advertised)
+    } else {
+        advertised
     }
 }
 
@@ -167,7 +193,6 @@ fn serve_metrics(
     config: &ClusterConfig,
     lifecycle: &Arc<Lifecycle>,
 ) -> Result<MetricsServer, StartError> {
-    let subject = Subject::Node(lifecycle.id());
     let replica = lifecycle.replica().clone();
     let lifecycle = Arc::clone(lifecycle);
     let outage = Box::new(move || {
@@ -178,7 +203,7 @@ fn serve_metrics(
         let is_stalled = !lifecycle.stalled_for().is_zero();
         if is_stalled { None } else { Some(reason) }
     });
-    Ok(listener.serve(subject, Some(replica), config.client_options(), outage)?)
+    Ok(listener.serve(Subject::Node { replica, outage }, &config.key_source())?)
 }
 
 fn extra_counters(lifecycle: &Arc<Lifecycle>) -> ExtraCounters {
@@ -205,6 +230,7 @@ impl StartingNode {
             config,
             endpoint,
             publisher,
+            local,
             stopper,
             ..
         } = &mut self.parts;
@@ -215,9 +241,12 @@ impl StartingNode {
             !stopper.is_requested()
         };
 
-        let startup =
-            self.unidentified
-                .wait_for_identity(config, endpoint, &mut should_keep_waiting)?;
+        let startup = self.unidentified.wait_for_identity(
+            config,
+            endpoint,
+            local,
+            &mut should_keep_waiting,
+        )?;
         startup.map(|startup| self.into_driver(startup)).transpose()
     }
 

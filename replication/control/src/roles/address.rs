@@ -69,16 +69,17 @@ impl RoleAddress {
         let update = move || {
             let is_look_up_due = checks.next() == Some(LOOK_UP_EVERY);
             if is_look_up_due && let Some(name) = &self.name {
-                self.advertised = host::look_up(name).unwrap_or(self.advertised);
+                // Debian maps the machine's own name to loopback, and the configuration has already
+                // replaced that with the real address.
+                let found = host::look_up(name).ok().filter(|it| !it.ip().is_loopback());
+                self.advertised = found.unwrap_or(self.advertised);
             }
 
             // Nodes only accept a role's packets from its advertised address.
             let ip = self.advertised.ip();
-            let source = if self.bind_address().ip().is_unspecified() && host::is_local(ip) {
-                Some(ip)
-            } else {
-                None
-            };
+            let is_wildcard = self.bind_address().ip().is_unspecified();
+            let source =
+                (is_wildcard && host::is_local(ip) && host::may_be_source(ip)).then_some(ip);
             _ = role.try_send(Location {
                 addresses: vec![self.advertised, self.locally_reachable()],
                 source,

@@ -17,7 +17,7 @@ use r2p2_udp::SocketOptions;
 
 use self::address::RoleAddress;
 use crate::log_output;
-use crate::metrics::{MetricsServer, Subject};
+use crate::metrics::MetricsServer;
 
 /// A gateway, router or aggregator could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -348,12 +348,12 @@ fn start_role(
         .transpose()
         .map_err(shell::RoleStartError::Thread)?;
 
-    let subject = Subject::Role(address.locally_reachable());
+    let role = address.locally_reachable();
     let _names = address
         .spawn_tracker(running.relocator())
         .map_err(shell::RoleStartError::Thread)?;
     let _metrics = metrics
-        .map(|address| MetricsServer::start(address, subject, config.client_options()))
+        .map(|address| MetricsServer::start(address, role, config.client_options()))
         .transpose()?;
 
     Ok(StartedRole {

@@ -20,11 +20,14 @@ use hovercraft_core::service::Metrics;
 use r2p2::Instant;
 use r2p2_udp::{Clock, Waker};
 
-use super::block_on::{block_on, poll_on_thread};
+use super::block_on::{block_on, block_on_until};
 
 /// Timeout for the service's metrics. It's short because a scrape of the node's own metrics waits
 /// for it.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often to look for a node that is between two phases of its start.
+const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A handle for reading an in-process node's replica, without the network.
 ///
@@ -45,6 +48,8 @@ struct Shared {
 struct State {
     /// `None` while no node is running.
     network_waker: Option<Waker>,
+    /// `false` while the node waits to become a member, when it can only report its status.
+    has_replica: bool,
     next_id: u64,
     /// One entry per live future.
     calls: BTreeMap<LocalReadId, Call>,
@@ -138,18 +143,23 @@ impl LocalReplica {
     pub fn blocking_service_metrics(&self) -> Result<Metrics, LocalReadError> {
         let clock = Clock::new();
         let deadline = clock.now() + 2 * METRICS_TIMEOUT;
-        let mut metrics = std::pin::pin!(self.service_metrics());
+        block_on_until(self.service_metrics(), clock, deadline)
+            .unwrap_or(Err(LocalReadError::Timeout))
+    }
 
-        loop {
-            if let Poll::Ready(result) = poll_on_thread(metrics.as_mut()) {
-                return result;
+    /// Returns the node's status report, or `None` if its network thread doesn't provide one within
+    /// `timeout`.
+    pub fn blocking_status(&self, timeout: Duration) -> Option<StatusReport> {
+        let clock = Clock::new();
+        let deadline = clock.now() + timeout;
+        while clock.now() < deadline {
+            if let Some(status) = block_on_until(self.status(), clock, deadline)? {
+                return Some(status);
             }
-            let now = clock.now();
-            if now >= deadline {
-                return Err(LocalReadError::Timeout);
-            }
-            thread::park_timeout(deadline.since(now));
+            // Nothing is attached while a node that has just been added opens its new store.
+            thread::park_timeout(ATTACH_POLL_INTERVAL);
         }
+        None
     }
 
     /// Returns the node's status report, or `None` if it isn't running.
@@ -168,7 +178,8 @@ impl LocalReplica {
     /// Registers a call and wakes the network thread to handle it.
     fn submit(&self, query: Query) -> Result<PendingCall<'_>, LocalReadError> {
         let mut state = self.lock();
-        if state.network_waker.is_none() {
+        let is_for_status = matches!(query, Query::Status);
+        if state.network_waker.is_none() || !(is_for_status || state.has_replica) {
             return Err(LocalReadError::Unavailable(Unavailable::NotRunning));
         }
 
@@ -177,7 +188,7 @@ impl LocalReplica {
         state.calls.insert(
             id,
             Call::Waiting {
-                is_for_status: matches!(query, Query::Status),
+                is_for_status,
                 waker: None,
             },
         );
@@ -193,12 +204,22 @@ impl LocalReplica {
     /// Attaches a starting node. `network` wakes its network thread, and `timeout` applies to
     /// reads.
     pub(super) fn attach(&self, network: Waker, timeout: Duration) -> Attachment {
+        self.attach_with(network, Some(timeout))
+    }
+
+    /// Attaches a node that is waiting to become a member. Reads still fail.
+    pub(super) fn attach_waiting(&self, network: Waker) -> Attachment {
+        self.attach_with(network, None)
+    }
+
+    fn attach_with(&self, network: Waker, read_timeout: Option<Duration>) -> Attachment {
         let mut state = self.lock();
         state.network_waker = Some(network);
+        state.has_replica = read_timeout.is_some();
         state.inbox = Inbox::default();
         Attachment {
             replica: self.clone(),
-            timeout,
+            timeout: read_timeout.unwrap_or_default(),
         }
     }
 
@@ -365,6 +386,11 @@ impl Attachment {
         inbox.is_status_requested
     }
 
+    /// Returns whether a status report was requested, for a node without a core.
+    pub(super) fn take_status_request(&self) -> bool {
+        std::mem::take(&mut self.replica.lock().inbox.is_status_requested)
+    }
+
     pub(super) fn fail(&self, id: LocalReadId, error: LocalReadError) {
         let waker = self
             .replica
@@ -420,6 +446,7 @@ mod tests {
     use hovercraft_core::client::{CallErrorKind, Executed};
 
     use super::*;
+    use crate::node::block_on::poll_on_thread;
 
     fn attach(replica: &LocalReplica) -> Attachment {
         replica.attach(Waker::new(|| ()), Duration::from_secs(1))
@@ -445,6 +472,24 @@ mod tests {
             drop(attachment);
             assert_eq!(block_on(read), Err(before.clone()));
         }
+    }
+
+    #[test]
+    fn a_waiting_node_reports_its_status_unless_it_hangs_and_refuses_reads() {
+        let replica = LocalReplica::new();
+        let attachment = replica.attach_waiting(Waker::new(|| ()));
+        let read = replica.blocking_read(Bytes::new(), Position::default());
+        assert_eq!(read.unwrap_err().kind(), CallErrorKind::Unavailable);
+        assert!(!attachment.take_status_request());
+
+        let mut status = Box::pin(replica.status());
+        assert!(poll_on_thread(status.as_mut()).is_pending());
+        assert!(attachment.take_status_request());
+        attachment.answer_status(&StatusReport::default());
+        assert!(block_on(status).is_some());
+
+        assert!(replica.blocking_status(Duration::from_millis(1)).is_none());
+        assert!(replica.lock().calls.is_empty());
     }
 
     #[test]

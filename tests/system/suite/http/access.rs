@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use hovercraft::{ClusterConfig, NodeId, client_key_of};
+use hovercraft::{ClusterConfig, client_key_of};
 use hovercraft_config::Durability;
-use hovercraft_control::metrics::{MetricsServer, Subject};
+use hovercraft_control::metrics::MetricsServer;
 use prerequisites::{holds, require, runs};
 use serde_json::json;
 use system_tests::nodes::Nodes;
@@ -274,7 +274,7 @@ fn callers_keep_their_identity_through_a_key_rotation() {
 
     let any = "127.0.0.1:0".parse().unwrap();
     let options = cluster.config.client_options();
-    let metrics = MetricsServer::start(any, Subject::Node(NodeId(1)), options).unwrap();
+    let metrics = MetricsServer::start(any, options.nodes[0].1, options).unwrap();
     let old_token = key(&["metrics"]);
 
     for step in ["add", "use", "drop"] {

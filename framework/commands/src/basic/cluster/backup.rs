@@ -79,14 +79,10 @@ fn parse_period(text: &str) -> Result<Duration, &'static str> {
 /// Copies one node's snapshot into the directory, labels and signs it, and deletes expired backups.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.follow {
-        crate::command::drop_granted_capabilities()?;
-        crate::logging::start();
+        return follow::run(&args.options, &args.directory, args.keep, args.metrics);
     }
     let mut contact = ClusterConnection::new(&args.options)?;
     let _lock = archive::lock(&args.directory)?;
-    if args.follow {
-        return follow::run(&mut contact, &args.directory, args.keep, args.metrics);
-    }
 
     if let Some(keep) = args.keep {
         // The new backup may need the space of the expired ones. If this fails, we still want the

@@ -7,8 +7,9 @@ use hovercraft_control::admin::Operator;
 use hovercraft_core::NodeId;
 
 use crate::cluster_files::find_config;
-use crate::command::{load_config, run_with_dns_timeout};
+use crate::command::{load_config, load_when_resolved, run_with_dns_timeout};
 use crate::output::{Failure, say, tell};
+use crate::signals::StopSignals;
 
 /// Options for the subcommands that connect to a cluster.
 #[derive(clap::Args, Debug)]
@@ -46,6 +47,19 @@ impl ClusterConnection {
     pub(super) fn new(options: &Options) -> Result<Self, Failure> {
         let path = find_config(options.config.as_deref())?;
         let (config, timeout) = run_with_dns_timeout(options.timeout, || load_config(&path))?;
+        Self::with(config, timeout)
+    }
+
+    /// Like [`new`](Self::new), but waits until a node's name resolves.
+    pub(super) fn when_resolved(
+        options: &Options,
+        signals: &mut StopSignals,
+    ) -> Result<Self, Failure> {
+        let path = find_config(options.config.as_deref())?;
+        Self::with(load_when_resolved(&path, signals)?, options.timeout)
+    }
+
+    fn with(config: ClusterConfig, timeout: Duration) -> Result<Self, Failure> {
         let operator = Operator::connect(&config.client_options()).map_err(Failure::new)?;
         Ok(Self {
             config,

@@ -17,20 +17,25 @@ use hovercraft_runtime::storage::files;
 use r2p2::Address;
 
 use super::archive;
-use super::contact::ClusterConnection;
+use super::contact::{ClusterConnection, Options};
 use crate::backups::CurrentKeys;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-/// Archives into `directory` until a signal stops the process. The caller must hold the directory's
-/// lock.
+/// Archives into `directory` until a signal stops the process.
 pub(super) fn run(
-    contact: &mut ClusterConnection,
+    options: &Options,
     directory: &Path,
     keep: Option<Duration>,
     metrics: Option<Address>,
 ) -> Result<ExitCode, Failure> {
-    let stop = StopSignals::listen()?.into_flag()?;
+    crate::command::drop_granted_capabilities()?;
+    crate::logging::start();
+    let mut signals = StopSignals::listen()?;
+    let mut contact = ClusterConnection::when_resolved(options, &mut signals)?;
+    let _lock = archive::lock(directory)?;
+
+    let stop = signals.into_flag()?;
     let metrics = metrics.map(|address| ArchiverMetrics::start(address, &contact.config));
     let metrics = metrics.transpose().map_err(Failure::new)?;
 

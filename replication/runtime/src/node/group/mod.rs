@@ -151,7 +151,7 @@ impl Group {
         };
         let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored, wal)?;
         for entry in &config.nodes {
-            node.handle_address(entry.node(), &[entry.addresses()]);
+            node.handle_address(entry.node(), entry.resolved_addresses().as_slice());
         }
         node.set_host_name(config.names.host_of(id));
 

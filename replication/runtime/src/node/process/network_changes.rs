@@ -67,7 +67,8 @@ pub(super) struct NetworkChanges {
     /// Kept up to date with the addresses of the aggregator, gateway and router.
     config: Box<ClusterConfig>,
     entry: NodeEntry,
-    /// What this node's host name resolves to. The first entry is the advertised one.
+    /// What this node's host name resolves to. The first entry is the advertised one. If the name
+    /// hasn't resolved yet, this has the addresses in the membership, or nothing.
     own_addresses: Vec<Addresses>,
     local_ips: Vec<IpAddr>,
     shared: Arc<Mutex<Shared>>,
@@ -108,7 +109,7 @@ impl NetworkChanges {
         Ok(Self {
             config: Box::new(config.clone()),
             entry,
-            own_addresses: vec![entry.addresses()],
+            own_addresses: Vec::from_iter(entry.resolved_addresses()),
             local_ips: Vec::new(),
             shared,
             next_check_at: next,
@@ -142,6 +143,12 @@ impl NetworkChanges {
             (shared.resolved.take(), shared.scan.take())
         };
 
+        // Behind a NAT, the others still send to the address that this node had before it restarted.
+        if self.own_addresses.is_empty() {
+            let listed = members.get(me).map(|member| member.addresses);
+            self.own_addresses.extend(listed);
+        }
+
         let mut changes = Vec::new();
         if let Some(machine) = machine {
             let packet_max = machine.packet_max.min(self.config.packet_max());
@@ -163,13 +170,14 @@ impl NetworkChanges {
     /// Turns the result of a name lookup into `changes`, and remembers the new addresses of this
     /// node and of the network roles.
     fn apply_lookup(&mut self, found: Resolved, changes: &mut Vec<NetworkChange>) {
+        self.config.set_role_addresses(&found);
         for (id, mut candidates) in found.nodes {
             if id == self.entry.node() {
                 // Prefer local addresses and then the current one, so that the node doesn't move
                 // just because its name gained an address.
                 candidates.sort_by_key(|addresses| {
                     let is_local = self.local_ips.contains(&addresses.peers.ip());
-                    let is_current = *addresses == self.own_addresses[0];
+                    let is_current = Some(addresses) == self.own_addresses.first();
                     (!is_local, !is_current)
                 });
                 let previous = std::mem::replace(&mut self.own_addresses, candidates.clone());
@@ -198,21 +206,9 @@ impl NetworkChanges {
             });
         }
 
-        let config = &mut *self.config;
-        config.aggregator.address = found.aggregator.unwrap_or(config.aggregator.address);
-        if let Some(gateway) = &mut config.gateway
-            && let Some(address) = found.gateway
-        {
-            gateway.address = address;
-        }
-        if let Some(router) = &mut config.router
-            && let Some(address) = found.router
-        {
-            router.address = address;
-        }
         changes.push(NetworkChange::Roles {
-            aggregator: config.aggregator(),
-            forwarders: config.forwarders(),
+            aggregator: self.config.aggregator(),
+            forwarders: self.config.forwarders(),
         });
     }
 }

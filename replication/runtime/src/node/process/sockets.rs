@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use hovercraft_config::bind::{bind, join_error_key, sender_error_key};
 use hovercraft_config::keys::{KeyError, Keys};
+use hovercraft_config::names::host;
 use hovercraft_config::{ClusterConfig, FanOut, NodeEntry};
 use hovercraft_core::membership::Addresses;
 use hovercraft_multicast::fan_out::{Attachment, JoinError, SenderError};
@@ -118,11 +119,12 @@ pub fn open(
     let request_group = config.request_fan_out();
     let peer_group = config.peer_fan_out();
 
-    // A port in `listen` moves all sockets, so errors must point to that key.
-    let has_listen_port = entry.listen.is_some_and(|listen| listen.port() != 0);
-    let bind_local = |field, address| {
-        let field = if has_listen_port { "listen" } else { field };
-        bind(field, entry.bind_address(address))
+    let bind_local = |field, address: Address| {
+        let local = entry.bind_address(address);
+        // Errors must point to the key that has set the port.
+        let is_from_listen = entry.listen.is_some_and(|listen| listen.port() != 0)
+            && (address == entry.requests || address == entry.peers && entry.has_implicit_peers);
+        bind(if is_from_listen { "listen" } else { field }, local)
     };
 
     let requests = bind_local("requests", entry.requests)?;
@@ -299,14 +301,15 @@ impl Sockets {
         let reply_source = advertised
             .first()
             .map(|addresses| addresses.requests.ip())
-            .filter(|ip| is_wildcard && ips.contains(ip));
+            .filter(|ip| is_wildcard && ips.contains(ip) && host::may_be_source(*ip));
         self.sender.set_source(REQUESTS, reply_source);
 
         // Nodes that have never met know each other only by their advertised addresses. The first
         // of `ips` is the source by default, so it needn't be set.
         let peer_source = advertised.first().map(|addresses| addresses.peers.ip());
-        let needs_override =
-            |ip: &IpAddr| is_wildcard && ips.iter().skip(1).any(|other| other == ip);
+        let needs_override = |ip: &IpAddr| {
+            is_wildcard && ips.iter().skip(1).any(|other| other == ip) && host::may_be_source(*ip)
+        };
         self.sender
             .set_source(PEERS, peer_source.filter(needs_override));
 

@@ -7,17 +7,20 @@ use bytes::Bytes;
 use hovercraft_admin::start::Socket;
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::membership::{Addresses, Membership};
+use hovercraft_core::node::StatusReport;
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
 
 use super::network_changes::{NetworkChange, NetworkChanges};
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS};
 use super::{Endpoint, PEER_BUDGET};
+use crate::node::local::{Attachment, LocalReplica};
 
 /// Drives an [`Endpoint`]'s sockets during [startup](hovercraft_admin::start), and tracks changes
-/// to the machine's addresses.
+/// to the machine's addresses. It also takes the status requests of this process.
 pub struct WaitingSockets<'a> {
     endpoint: &'a mut Endpoint,
+    local: Attachment,
     network_changes: NetworkChanges,
     /// The configured nodes, whose routes determine our source address.
     configured: Membership,
@@ -28,8 +31,13 @@ pub struct WaitingSockets<'a> {
 
 impl<'a> WaitingSockets<'a> {
     /// Borrows the sockets of `endpoint` and starts tracking addresses.
-    pub fn new(config: &ClusterConfig, endpoint: &'a mut Endpoint) -> io::Result<Self> {
+    pub fn new(
+        config: &ClusterConfig,
+        endpoint: &'a mut Endpoint,
+        local: &LocalReplica,
+    ) -> io::Result<Self> {
         Ok(Self {
+            local: local.attach_waiting(endpoint.waker()),
             network_changes: NetworkChanges::spawn(config, endpoint.entry, Vec::new())?,
             configured: Membership::from_voters(
                 config
@@ -47,6 +55,16 @@ impl<'a> WaitingSockets<'a> {
     /// Returns the node's current addresses.
     pub fn addresses(&self) -> Addresses {
         self.addresses
+    }
+
+    /// Returns whether this process has asked for the node's status since the last call.
+    pub fn take_status_request(&self) -> bool {
+        self.local.take_status_request()
+    }
+
+    /// Answers all status requests of this process.
+    pub fn answer_status(&self, status: &StatusReport) {
+        self.local.answer_status(status);
     }
 
     /// Buffers the datagrams that have arrived, without blocking. Group requests are dropped.
