@@ -58,7 +58,7 @@ pub(super) struct Installation {
     module: File,
     filter: Vec<u8>,
     seed: u128,
-    /// Flavour and version of the first process.
+    /// Flavour, version and architecture of the first process.
     engine: OnceLock<String>,
 }
 

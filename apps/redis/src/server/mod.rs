@@ -92,7 +92,9 @@ impl Server {
         let installation = Installation::new(seed)?;
         let process = Process::start(&installation, None).map_err(|error| {
             io::Error::other(format!(
-                "{error}; the server must be version 7 or newer, and linked dynamically with glibc"
+                "{error}; the server must be version 7 or newer, built for {}, and linked \
+                 dynamically with glibc",
+                std::env::consts::ARCH
             ))
         })?;
 
@@ -108,7 +110,7 @@ impl Server {
         })
     }
 
-    /// Returns the flavour and minor version, such as `Redis 7.0`.
+    /// Returns the flavour, minor version and architecture, such as `Redis 7.0 for x86_64`.
     pub(crate) fn engine(&self) -> &str {
         self.installation.engine()
     }

@@ -1,5 +1,6 @@
 //! The connection to one server process.
 
+use std::env::consts::ARCH;
 use std::io::{self, BufWriter, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
@@ -157,10 +158,15 @@ fn parse_version(info: &[u8]) -> Option<(&'static str, &str)> {
     }
 }
 
-/// Formats a name like `Redis 7.0`, omitting the patch level to allow rolling patch upgrades.
+/// Formats a name like `Redis 7.0 for x86_64`, omitting the patch level to allow rolling patch
+/// upgrades.
+///
+/// The architecture matters because `INCRBYFLOAT` computes with C's `long double`, which has 80
+/// bits on x86-64 and 128 on ARM64. The server's architecture is ours, since it has loaded our
+/// module.
 fn engine_name(flavour: &str, version: &str) -> String {
     format!(
-        "{flavour} {}",
+        "{flavour} {} for {ARCH}",
         Vec::from_iter(version.split('.').take(2)).join(".")
     )
 }
@@ -170,14 +176,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_engine_is_the_flavour_with_the_major_and_minor_version() {
+    fn the_engine_is_the_flavour_with_the_minor_version_and_the_architecture() {
         let of = |info: &str| {
             parse_version(info.as_bytes()).map(|(flavour, version)| engine_name(flavour, version))
         };
-        assert_eq!(of("redis_version:7.0.15\r\n").unwrap(), "Redis 7.0");
+        assert_eq!(
+            of("redis_version:7.0.15\r\n").unwrap(),
+            format!("Redis 7.0 for {ARCH}")
+        );
         assert_eq!(
             of("redis_version:7.2.4\r\nvalkey_version:9.10.1\r\n").unwrap(),
-            "Valkey 9.10"
+            format!("Valkey 9.10 for {ARCH}")
         );
     }
 }

@@ -95,6 +95,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// - self-seeded random number generators: use [`Context::seed`](QueryContext::seed);
 /// - iterating over a [`HashMap`](std::collections::HashMap) or `HashSet`, whose order differs
 ///   between processes: use a `BTreeMap` or `BTreeSet`;
+/// - `f64::ln`, `sin`, `powf` and the like, whose last digit can differ between platforms, unlike
+///   that of arithmetic and `sqrt`;
 /// - the environment: files, sockets, environment variables, thread ids and memory addresses.
 ///
 /// Replicas detect divergence by comparing their replies to writes. Implement
@@ -365,12 +367,13 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
-    /// Returns the name of the external engine that executes requests, such as `Redis 7.0`. Empty
-    /// by default.
+    /// Returns the name of the external engine that executes requests, such as
+    /// `Redis 7.0 for x86_64`. Empty by default.
     ///
-    /// Include as much of the engine's version as affects its behaviour. The cluster's first leader
-    /// records the name in the log, and a node with a different one refuses to start, join or
-    /// restore a backup, reporting both names.
+    /// Include as much of the engine's version as affects its behaviour, and the CPU architecture
+    /// if that does too. The cluster's first leader records the name in the log. A node with a
+    /// different one refuses to start, join or restore a backup, and so does a replay. Both report
+    /// the two names.
     fn engine(&self) -> String {
         String::new()
     }

@@ -26,6 +26,8 @@ use super::{
 /// - self-seeded random number generators: use [`Context::seed`](QueryContext::seed);
 /// - iterating over a [`HashMap`](std::collections::HashMap) or `HashSet`, whose order differs
 ///   between processes: use a `BTreeMap` or `BTreeSet`;
+/// - `f64::ln`, `sin`, `powf` and the like, whose last digit can differ between platforms, unlike
+///   that of arithmetic and `sqrt`;
 /// - the environment: files, sockets, environment variables, thread ids and memory addresses.
 ///
 /// # Limits

@@ -364,7 +364,10 @@ fn only_another_patch_release_of_the_server_is_admitted() {
             .split(' ')
             .find_map(|it| it.strip_prefix("v="))
             .unwrap();
-        let release = |version: &str| format!(" {}", version.rsplit_once('.').unwrap().0);
+        let release = |version: &str| {
+            let minor = version.rsplit_once('.').unwrap().0;
+            format!(" {minor} for {}", env::consts::ARCH)
+        };
 
         // Installs a copy of the server with one digit of its version changed.
         let pretend = |cluster: &Wrapped, at: usize| {

@@ -434,6 +434,18 @@ fn a_node_with_another_engine_is_incompatible_and_the_error_names_both() {
 }
 
 #[test]
+fn an_engine_that_was_recorded_without_an_architecture_ran_on_x86_64() {
+    let on = |engine| Versions::bytewise("redis", 1).with_engine(engine);
+    let accepts = |own, recorded| on(own).check(on(recorded).own()).is_ok();
+
+    assert!(accepts("Redis 7.0 for x86_64", "Redis 7.0"));
+    assert!(!accepts("Redis 7.0 for aarch64", "Redis 7.0"));
+    assert!(!accepts("Redis 8.8 for x86_64", "Redis 7.0"));
+    assert!(!accepts("Redis 7.0 for x86_64", "Redis 7.0 for aarch64"));
+    assert!(!accepts("Redis 7.0 for aarch64", "Redis 7.0 for x86_64"));
+}
+
+#[test]
 fn a_later_format_survives_the_encoding_and_the_first_one_takes_no_bytes() {
     use crate::Format;
 

@@ -31,11 +31,12 @@ pub enum Incompatibility {
     },
     /// The [engines](crate::StateMachine::engine) differ.
     #[error(
-        "the cluster executes its requests with `{theirs}`, but this node has `{ours}`. Replicas \
-         with different versions could diverge. Install the cluster's version on this machine"
+        "the cluster executes its requests with `{theirs}`, but this machine has `{ours}`, which \
+         could give different results. Use a machine with the cluster's version and CPU \
+         architecture. To change either, export the data and import it into a new cluster"
     )]
     OtherEngine {
-        /// This node's engine, such as `Redis 7.0`.
+        /// This node's engine, such as `Redis 7.0 for x86_64`.
         ours: String,
         /// The cluster's engine.
         theirs: String,
@@ -250,7 +251,7 @@ impl Versions {
                 theirs: active.name().to_owned(),
             });
         }
-        if active.engine() != own.engine() {
+        if !is_same_engine(active.engine(), own.engine()) {
             return Err(Incompatibility::OtherEngine {
                 ours: own.engine().to_owned(),
                 theirs: active.engine().to_owned(),
@@ -435,4 +436,10 @@ fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
 
 fn plural(role: &'static str) -> &'static str {
     if role == "state" { "states" } else { role }
+}
+
+/// Backups must stay restorable, including those from before engine names had an architecture.
+/// HovercRaft only ran on x86-64 then.
+fn is_same_engine(recorded: &str, own: &str) -> bool {
+    own == recorded || own.strip_suffix(" for x86_64") == Some(recorded)
 }
