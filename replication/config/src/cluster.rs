@@ -329,7 +329,10 @@ impl ClusterConfig {
     /// Whether `node` can open its sockets and find the members if no name resolves.
     fn can_start_without_names(&self, node: NodeId) -> bool {
         let has_files = |path| std::fs::read_dir(path).is_ok_and(|mut it| it.next().is_some());
+        let is_resolved = |entry: &NodeEntry| entry.resolved_addresses().is_some();
         self.entry(node).is_some_and(|entry| entry.listen.is_some())
+            // Discovery takes the IP family for `listen` from the addresses that it finds.
+            && (self.names.discovery.is_none() || self.nodes.iter().any(is_resolved))
             // Kernel bypass picks out datagrams by the advertised address.
             && !Provider::is_bypassing(&self.datapath)
             && self.is_durable()
@@ -393,6 +396,11 @@ impl ClusterConfig {
                 // If there is no route to the others yet, the node must not advertise the alias.
                 entry.set_addresses(names.placeholders().map_err(Problem::LookUp)?);
                 has_alias = true;
+            }
+            if let Some(listen) = &mut entry.listen {
+                // Without a route, the wildcard covers whichever address the machine will get.
+                let wildcard = Address::v4(Ipv4Addr::UNSPECIFIED, listen.port());
+                *listen = self.names.without_alias(*listen).unwrap_or(wildcard);
             }
         }
         if has_alias {

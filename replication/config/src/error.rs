@@ -46,6 +46,10 @@ impl ConfigError {
             Problem::UnknownKey { .. }
             | Problem::MisspelledSection(_)
             | Problem::RemovedKeys(_) => ConfigErrorKind::UnknownKey,
+            // No name server can repair these.
+            Problem::Discovery(DiscoveryError::LookUp(
+                LookUpError::NoPort(_) | LookUpError::BareIpv6(_) | LookUpError::InvalidPort(_),
+            )) => ConfigErrorKind::Invalid,
             Problem::LookUp(_)
             | Problem::Unresolved { .. }
             | Problem::UnusableAddress { .. }

@@ -80,7 +80,7 @@ section! {
 impl From<NodeEntry> for NodeSection {
     fn from(entry: NodeEntry) -> Self {
         // Spelling out an implicit `peers` would change the port that the node binds.
-        let is_shorthand = entry.has_implicit_peers && entry.peers == next_port(entry.requests);
+        let is_shorthand = entry.is_shorthand();
         let if_explicit = |address| (!is_shorthand).then_some(address);
         Self {
             id: Some(entry.id),
@@ -218,9 +218,14 @@ impl NodeEntry {
         match listen.port() {
             0 => Address::new(listen.ip(), address.port()),
             _ if address == self.requests => listen,
-            _ if address == self.peers && self.has_implicit_peers => next_port(listen),
+            _ if address == self.peers && self.is_shorthand() => next_port(listen),
             _ => Address::new(listen.ip(), address.port()),
         }
+    }
+
+    /// Whether `advertise` alone describes `requests` and `peers`.
+    fn is_shorthand(&self) -> bool {
+        self.has_implicit_peers && self.peers == next_port(self.requests)
     }
 
     /// Returns the node's addresses, or `None` if one of its names didn't resolve.

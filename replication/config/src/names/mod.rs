@@ -179,6 +179,21 @@ impl Names {
         found
     }
 
+    /// Resolves one `host:port` the same way. May block for seconds.
+    pub fn look_up_one(&self, name: &str) -> Option<Address> {
+        self.without_alias(host::look_up(name).ok()?)
+    }
+
+    /// Replaces [the alias](this_machine::is_alias) for this machine in a cluster that spans
+    /// machines. Returns `None` if there is no route to the others.
+    pub(crate) fn without_alias(&self, address: Address) -> Option<Address> {
+        if self.other_machines.is_empty() || !this_machine::is_alias(address) {
+            return Some(address);
+        }
+        let ip = this_machine::address_towards(self.other_machines.iter().copied())?;
+        Some(Address::new(ip, address.port()))
+    }
+
     /// Resolves [`discovery`](Self::discovery), if set, to the nodes' `requests` addresses.
     pub fn discover(&self) -> Result<Vec<Address>, LookUpError> {
         let Some(name) = &self.discovery else {
@@ -201,10 +216,7 @@ impl Resolved {
     /// machines see. Without a route to any of them, such a name counts as unresolved.
     fn replace_alias(&mut self, other_machines: &[Address]) {
         let current = self.nodes.values().flatten().map(|node| node.peers);
-        let others = current
-            .chain(other_machines.iter().copied())
-            .filter(|other| !other.ip().is_loopback() && !host::is_placeholder(*other));
-        let own_ip = this_machine::address_towards(others);
+        let own_ip = this_machine::address_towards(current.chain(other_machines.iter().copied()));
         let replace = |address: Address| {
             if this_machine::is_alias(address) {
                 own_ip.map(|ip| Address::new(ip, address.port()))

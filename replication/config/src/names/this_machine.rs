@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use hovercraft_multicast::fan_out::Route;
 use r2p2::Address;
 
+use super::host;
+
 /// The address that Debian's and Ubuntu's installers give the machine's name in `/etc/hosts`.
 const ALIAS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
@@ -12,10 +14,12 @@ pub(crate) fn is_alias(address: Address) -> bool {
     address.ip() == ALIAS
 }
 
-/// Returns the address from which this machine reaches the first of `others` that it has a route
-/// to.
-pub(super) fn address_towards(mut others: impl Iterator<Item = Address>) -> Option<IpAddr> {
-    others.find_map(|other| Some(Route::to(other).ok()?.source))
+/// Returns the address from which this machine reaches the first of `nodes` that is on another
+/// machine and has a route.
+pub(super) fn address_towards(nodes: impl Iterator<Item = Address>) -> Option<IpAddr> {
+    nodes
+        .filter(|node| !node.ip().is_loopback() && !host::is_placeholder(*node))
+        .find_map(|other| Some(Route::to(other).ok()?.source))
 }
 
 /// Returns this machine's addresses, if `/etc/hosts` lists them under `name` plus a search domain.
@@ -26,7 +30,7 @@ pub(super) fn address_towards(mut others: impl Iterator<Item = Address>) -> Opti
 pub(super) fn addresses_under_full_name(name: &str) -> Vec<IpAddr> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let mut found = find_under_full_name(name, &read("/etc/hosts"), &read("/etc/resolv.conf"));
-    found.retain(|ip| !ip.is_loopback() && super::host::is_local(*ip));
+    found.retain(|ip| !ip.is_loopback() && host::is_local(*ip));
     found
 }
 

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_config::{ClusterConfig, ConfigErrorKind, Durability};
 use hovercraft_core::config::Mode;
 use hovercraft_core::node::StopReason;
 use hovercraft_runtime::node::{RunError, StartError};
@@ -83,7 +83,12 @@ impl RestartPolicy {
             ),
             // With `join`, restarting would undo the removal.
             RunError::Stopped(StopReason::Removed { .. }) => RestartDecision::Stop,
-            RunError::Start(StartError::Config(_)) => RestartDecision::Stop,
+            // A node that has to join again needs its name, which may resolve later.
+            RunError::Start(StartError::Config(error))
+                if error.kind() != ConfigErrorKind::LookUp =>
+            {
+                RestartDecision::Stop
+            }
             _ if error.is_incompatible() || self.is_only_copy => RestartDecision::Stop,
             _ if error.is_damage() && self.recent_repairs.len() < REPAIRS_MAX => {
                 self.recent_repairs.push(now);

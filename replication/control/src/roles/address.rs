@@ -6,7 +6,7 @@ use hovercraft_multicast::shell::Location;
 use r2p2::Address;
 
 use hovercraft_config::bind::{BindError, bind};
-use hovercraft_config::names::host;
+use hovercraft_config::names::{Names, host};
 use hovercraft_runtime::periodic::Periodic;
 
 /// The host name is resolved again on every nth periodic check.
@@ -17,6 +17,7 @@ pub(super) struct RoleAddress {
     pub(super) advertised: Address,
     /// The `host:port` that `advertised` was resolved from, if any.
     pub(super) name: Option<String>,
+    pub(super) names: Names,
     pub(super) listen: Option<Address>,
 }
 
@@ -69,10 +70,7 @@ impl RoleAddress {
         let update = move || {
             let is_look_up_due = checks.next() == Some(LOOK_UP_EVERY);
             if is_look_up_due && let Some(name) = &self.name {
-                // Debian maps the machine's own name to loopback, and the configuration has already
-                // replaced that with the real address.
-                let found = host::look_up(name).ok().filter(|it| !it.ip().is_loopback());
-                self.advertised = found.unwrap_or(self.advertised);
+                self.advertised = self.names.look_up_one(name).unwrap_or(self.advertised);
             }
 
             // Nodes only accept a role's packets from its advertised address.

@@ -113,6 +113,7 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let address = RoleAddress {
         advertised: section.address,
         name: config.names.gateway.clone(),
+        names: config.names.clone(),
         listen: section.listen,
     };
     let socket = address.bind("gateway.address", "gateway.listen")?;
@@ -145,6 +146,7 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let address = RoleAddress {
         advertised: section.address,
         name: config.names.router.clone(),
+        names: config.names.clone(),
         listen: section.listen,
     };
     let socket = address.bind("router.address", "router.listen")?;
@@ -183,6 +185,7 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let address = RoleAddress {
         advertised: first.aggregator.address,
         name: first.names.aggregator.clone(),
+        names: first.names.clone(),
         listen: first.aggregator.listen,
     };
     let socket = address.bind("aggregator.address", "aggregator.listen")?;
