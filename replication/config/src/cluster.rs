@@ -589,12 +589,7 @@ impl ClusterConfig {
     /// Returns human-readable warnings about settings that are valid but probably unintended.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.misplaced_keys.clone();
-        for name in self.unresolved_names() {
-            warnings.push(format!(
-                "cannot look up the host name in `{name}`; that process is considered down until \
-                 the name resolves"
-            ));
-        }
+        warnings.extend(self.name_warnings());
 
         let count = self.nodes.len();
         if count.is_multiple_of(2) {
@@ -633,6 +628,17 @@ impl ClusterConfig {
         }
         warnings.extend(self.memory_warning());
         warnings
+    }
+
+    /// Yields a warning for each host name that didn't resolve.
+    #[doc(hidden)]
+    pub fn name_warnings(&self) -> impl Iterator<Item = String> {
+        self.unresolved_names().map(|name| {
+            format!(
+                "cannot look up the host name in `{name}`; that process is considered down until \
+                 the name resolves"
+            )
+        })
     }
 
     /// Like [`memory_advice`](Self::memory_advice), but only for clusters that span machines.

@@ -401,6 +401,40 @@ fn a_name_on_the_loopback_alias_stands_for_the_machine() {
 }
 
 #[test]
+fn cluster_init_waits_for_missing_and_outdated_names() {
+    let Some(mut site) = Site::enter(Network::Bridge) else {
+        return;
+    };
+    configure(&named());
+    for host in NODES {
+        site.run(host);
+    }
+    until("all nodes are waiting", || {
+        (0..3).all(|at| status()["nodes"][at]["reachable"] == true)
+    });
+
+    // Only the command sees the wrong names.
+    let names = fs::read_to_string(HOSTS).unwrap();
+    let wrong = names
+        .replace("n2.test", "xx.test")
+        .replace("n3.test", "yy.test");
+    fs::write("/run/wrong", wrong + "10.77.8.3 n3.test\n").unwrap();
+    let script = "mount --bind /run/wrong /etc/hosts && exec \"$@\" 2>/run/init.log";
+    let mut init = Command::new("unshare")
+        .args(["--mount", "sh", "-c", script, "sh"])
+        .arg(program())
+        .args(["cluster", "init", "--timeout", "60", "--config", CONFIG])
+        .spawn()
+        .unwrap();
+    until("the command has reported the missing name", || {
+        fs::read_to_string("/run/init.log").is_ok_and(|log| log.contains("`n2.test:7400`"))
+    });
+
+    fs::write("/run/wrong", names).unwrap();
+    assert!(init.wait().unwrap().success());
+}
+
+#[test]
 fn a_server_waits_for_the_names_of_the_nodes() {
     let Some(mut site) = Site::enter(Network::Bridge) else {
         return;

@@ -68,6 +68,17 @@ impl Operator {
             return Ok(self.members(timeout)?);
         }
 
+        let deadline = self.now() + timeout;
+        let mut config = config.clone();
+        while !config.names.is_empty()
+            && self.now() < deadline
+            && self.misses_a_founder(&config, without)
+        {
+            // The names of new containers can be missing or outdated for as long as DNS caches them.
+            config.look_up_again();
+        }
+
+        let timeout = deadline.since(self.now());
         let nodes: Vec<_> = config
             .nodes
             .iter()
@@ -78,6 +89,22 @@ impl Operator {
             })
             .collect();
         block_on(self.core.init(&nodes, without, timeout))
+    }
+
+    /// Whether `cluster init` would have to wait for a node that doesn't answer at its address.
+    fn misses_a_founder(&mut self, config: &ClusterConfig, without: &[NodeId]) -> bool {
+        const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+
+        let founders = config.nodes.iter();
+        let founders = founders.filter(|entry| !entry.join && !without.contains(&entry.node()));
+        let addresses: Vec<_> = founders.map(|entry| entry.requests).collect();
+        let reports = self.statuses(&addresses, QUERY_TIMEOUT);
+        self.forget_cluster();
+
+        // A node with data, or an error, makes the command fail whatever the others say.
+        reports.is_ok_and(|reports| {
+            reports.len() < addresses.len() && reports.iter().all(|it| it.boot_id.is_some())
+        })
     }
 
     /// Returns the status of the node at `address`.

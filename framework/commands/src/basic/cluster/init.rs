@@ -3,7 +3,7 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 
 use super::contact::{ClusterConnection, Options, parse_node};
-use crate::output::Failure;
+use crate::output::{Failure, tell};
 use crate::reports::members;
 
 /// Initialize a new, empty cluster.
@@ -32,6 +32,9 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = ClusterConnection::new(&args.options)?;
+    for warning in contact.config.name_warnings() {
+        tell(format_args!("warning: {warning}"));
+    }
     let report = contact
         .operator
         .init(&contact.config, &args.without, contact.timeout)

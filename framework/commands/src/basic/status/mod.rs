@@ -82,6 +82,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if config.insecure {
         tell("warning: insecure = true: nothing in this cluster is authenticated or encrypted");
     }
+    for warning in config.name_warnings() {
+        tell(format_args!("warning: {warning}"));
+    }
     let (survey, roles) = query_cluster(&config, timeout);
 
     // This error says nothing about the nodes, so don't list them as unreachable.

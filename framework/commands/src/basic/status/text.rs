@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use hovercraft_config::names::host;
 use hovercraft_core::Incarnation;
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::node::{PeerStatus, StatusReport};
@@ -121,7 +122,11 @@ fn node_table(survey: &Survey) -> Table {
             row.extend(["-"; 7].map(str::to_owned));
         }
         row.push(describe_standing(survey.standing(node)));
-        row.push(node.address.to_string());
+        row.push(if host::is_placeholder(node.address) {
+            "unresolved".to_owned()
+        } else {
+            node.address.to_string()
+        });
         table.row(row);
     }
     table
