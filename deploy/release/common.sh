@@ -1,0 +1,40 @@
+# shellcheck shell=bash
+# Helpers for the scripts in this directory.
+root=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../..")
+
+fail() { echo "$*" >&2 && exit 1; }
+
+# Prints the script's "Usage:" line and exits.
+usage() { sed -n '2s/^# //p' "$0" >&2 && exit 2; }
+
+# Prints the version in Cargo.toml.
+version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"$/\1/p' "$root/Cargo.toml"; }
+
+# machine_of PROGRAM: prints the architecture of a binary, as `uname -m` names it.
+machine_of() {
+    case $(LC_ALL=C readelf --file-header "$1") in
+    *X86-64*) echo x86_64 ;;
+    *AArch64*) echo aarch64 ;;
+    *) fail "$1 is not a Linux binary for x86-64 or ARM64" ;;
+    esac
+}
+
+# execute PROGRAM [ARGUMENT...]: runs a binary, under qemu if it's for another architecture.
+execute() {
+    local machine
+    machine=$(machine_of "$1") || return
+    if [ "$machine" = "$(uname -m)" ]; then
+        "$@"
+    else
+        "qemu-$machine" -L "/usr/$machine-linux-gnu" "$@"
+    fi
+}
+
+# generate PROGRAM DIRECTORY: writes the man pages and the completions. The binary generates them,
+# so they match its features.
+generate() {
+    local shell
+    execute "$1" manual "$2" >&2
+    gzip -9n "$2"/*.1
+    for shell in bash fish zsh; do execute "$1" completions $shell >"$2/$shell"; done
+}
