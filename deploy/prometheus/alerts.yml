@@ -2,6 +2,8 @@
 # point to the Debian package's docs, unless the `hovercraft_docs` external label sets another base.
 groups:
   - name: hovercraft
+    # At Prometheus's default of one minute, an outage could last over two minutes before it fires.
+    interval: 15s
     rules:
       # Only ready nodes count, because a node that is catching up fetches requests even on a
       # healthy network.
