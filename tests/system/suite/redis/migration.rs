@@ -83,7 +83,7 @@ fn await_digest(nodes: &[u32], digest: &str) {
 #[test]
 fn backups_in_earlier_formats_are_restored_with_their_scripts() {
     // The samples are from x86-64, so nodes on any other architecture refuse them.
-    if std::env::consts::ARCH != "x86_64" {
+    if env::consts::ARCH != "x86_64" {
         return;
     }
     let Some(()) = super::harness::require_server() else {
