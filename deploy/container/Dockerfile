@@ -1,22 +1,42 @@
-# From the repository root: docker build -f deploy/container/Dockerfile -t hovercraft:0.1.0 .
-FROM rust:1-bookworm AS build
+# From the project's root: docker build -f deploy/container/Dockerfile -t hovercraft:0.1.0 .
+#
+# That compiles the project. To use a binary that you already have, put it in a directory as
+# `hovercraft` and add `--build-context prebuilt=DIRECTORY`. It must run on Debian 12 with the
+# image's architecture.
+
+# The binary is compiled and packed on the same system, which therefore has all its libraries.
+FROM rust:1-bookworm AS base
+
+FROM base AS build
 # Set this to your own binary's name if you copied `deploy` into your project.
 ARG PROGRAM=hovercraft
 # --no-default-features leaves out `sim`, `bench`, `http`, `top` and `xdp`.
 ARG CARGO_OPTIONS="--profile fastest --features opentelemetry"
-# --build-arg REDIS=yes adds Debian's redis-server and redis-cli to the image.
-ARG REDIS=
-RUN [ -z "$REDIS" ] || { apt-get update && apt-get install --yes --no-install-recommends redis-server; }
 # The commit that `hovercraft --version` shows: --build-arg HOVERCRAFT_COMMIT=$(git rev-parse HEAD)
 ARG HOVERCRAFT_COMMIT=
 WORKDIR /source
 COPY . .
 RUN cargo build --locked --bin "$PROGRAM" $CARGO_OPTIONS \
-    && deploy/container/make-root target/*/"$PROGRAM" /image ${REDIS:+redis-server redis-cli}
+    && install --strip target/*/"$PROGRAM" /hovercraft
+
+# A build context with this name replaces the stage, and then nothing is compiled.
+FROM scratch AS prebuilt
+COPY --from=build /hovercraft /
+
+FROM base AS root
+# --build-arg REDIS=yes adds Debian's redis-server and redis-cli to the image.
+ARG REDIS=
+RUN [ -z "$REDIS" ] \
+    || { apt-get update && apt-get install --yes --no-install-recommends redis-server; }
+COPY --chmod=755 deploy/container/make-root /
+COPY --chmod=755 --from=prebuilt /hovercraft /
+RUN /make-root /hovercraft /image ${REDIS:+redis-server redis-cli}
 
 FROM scratch
-COPY --from=build /image /
+COPY --from=root /image /
 USER 65532:65532
+# Fails the build if the binary needs another architecture or a newer C library.
+RUN ["/usr/bin/hovercraft", "--version"]
 # Redis keeps its checkpoints in TMPDIR.
 ENV TMPDIR=/var/lib/hovercraft PATH=/usr/bin
 VOLUME /var/lib/hovercraft
