@@ -48,25 +48,31 @@ def start_docker(host):
     wait_for("Docker", lambda: host.sh("docker info"))
 
 
-def import_bases(host):
-    """Gives a host's Docker engine BASE, without a Rust toolchain, and `busybox`."""
+def import_base(host):
+    """Gives a host's Docker engine BASE, without a Rust toolchain."""
     exclude = " ".join(f"--exclude='./{it}'" for it in UNUSED.split())
     sh(f"tar -cf {host.disk}/base.tar -C '{ROOT}' {exclude} .")
-    host.sh(f"""
-        cd /disk
-        docker import -c 'ENV PATH=/usr/sbin:/usr/bin' base.tar {BASE}
-        rm base.tar
-        install -D -t busybox/bin /usr/bin/busybox
-        install -d -m 1777 busybox/tmp
-        chroot busybox /bin/busybox --install -s /bin
-        tar -c -C busybox . | docker import -c 'ENV PATH=/bin' -c 'CMD ["sh"]' - busybox:1.37.0
+    host.sh(f"docker import -c 'ENV PATH=/usr/sbin:/usr/bin' /disk/base.tar {BASE}")
+    (host.disk / "base.tar").unlink()
+
+
+def import_helpers(host):
+    """Gives it `busybox`, and `pause`, with which Kubernetes keeps a pod's namespaces open."""
+    host.sh("""
+        install -D -t /disk/busybox/bin /usr/bin/busybox
+        cd /disk/busybox
+        install -d -m 1777 tmp
+        chroot . /bin/busybox --install -s /bin
+        tar -c . | docker import -c 'ENV PATH=/bin' -c 'CMD ["sh"]' - busybox:1.37.0
+        tar -c . | docker import -c 'ENTRYPOINT ["/bin/sleep", "9999999"]' - pause:1
     """)
 
 
 def build(name):
     host = Host("builder", 250)
     start_docker(host)
-    import_bases(host)
+    import_base(host)
+    import_helpers(host)
     shutil.copytree(SOURCE / "deploy/container", host.disk / "source/deploy/container")
     sh(f"install -D --strip '{program()}' {host.disk}/prebuilt/hovercraft")
     host.sh(f"""
@@ -76,8 +82,6 @@ def build(name):
         }}
         build -t hovercraft:0.1.0 -t hovercraft:0.1.1
         build -t hovercraft-redis:0.1.0 --build-arg REDIS=yes
-        # Kubernetes keeps a pod's namespaces open with a container that does nothing.
-        tar -c -C ../busybox . | docker import -c 'ENTRYPOINT ["/bin/sleep", "9999999"]' - pause:1
         docker save -o /shared/{name} {IMAGES}
         chmod 644 /shared/{name}
     """, timeout=900)
