@@ -53,6 +53,12 @@ spec:
                 secretKeyRef: {name: hovercraft-redis-key, key: password.key}
           ports:
             - {name: redis, containerPort: 6379, protocol: TCP}
+          # A front end opens its port only once a node's name resolves.
+          startupProbe:
+            tcpSocket: {port: redis}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 300
           # Independent of the nodes, because a restart can't fix a lost majority.
           livenessProbe:
             tcpSocket: {port: redis}
