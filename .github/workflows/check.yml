@@ -1,4 +1,7 @@
 # Runs .ci/run on every change and .ci/full nightly. The scripts install what they need.
+#
+# The `arm` and `macos` jobs haven't run yet. Until they pass, they run nightly instead of blocking
+# changes.
 name: check
 
 on:
@@ -31,10 +34,14 @@ jobs:
       - run: .ci/run
 
   full:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    if: &nightly github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
-    container: *debian
+    timeout-minutes: 360
+    # The hosts in tests/deploy need cgroups with controllers. A container's own root cgroup has
+    # processes, so it can't pass controllers on, and those tests would be skipped.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns=host
     steps:
       - uses: actions/checkout@v5
       - uses: mamba-org/setup-micromamba@v2
@@ -43,3 +50,27 @@ jobs:
       # The checkout isn't owned by the container's user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/full
+
+  arm:
+    if: *nightly
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 90
+    container: *debian
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/run
+
+  # .ci/run and the system tests need Linux, so this job follows docs/reference/platforms.md.
+  macos:
+    if: *nightly
+    runs-on: macos-15
+    timeout-minutes: 90
+    env:
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: ulimit -n 4096; cargo test --workspace --exclude system-tests --locked --no-fail-fast
+      # Only the demo runs a cluster of real processes here, so its result counts either way.
+      - if: ${{ !cancelled() }}
+        run: cargo run --release --bin demo --locked
