@@ -7,8 +7,25 @@ fail() { echo "$*" >&2 && exit 1; }
 # Prints the script's "Usage:" line and exits.
 usage() { sed -n '2s/^# //p' "$0" >&2 && exit 2; }
 
+# new_directory PATH: creates a directory outside the repository, and prints its absolute path.
+new_directory() {
+    local path
+    path=$(realpath -m "$1")
+    [[ $path/ != "$root"/* ]] || fail "$path is inside the repository; name another directory"
+    [ ! -e "$path" ] || fail "$path exists; name a new directory"
+    mkdir -p "$path" && echo "$path"
+}
+
 # Prints the version in Cargo.toml.
 version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"$/\1/p' "$root/Cargo.toml"; }
+
+# Each of these takes an architecture, `amd64` or `arm64`, and prints the name of its file.
+tarball_name() { echo "hovercraft-$(version)-linux-$1.tar.gz"; }
+package_name() { echo "hovercraft_$(version)_$1.deb"; }
+images_name() { echo "images-$1.tar"; }
+
+# shellcheck disable=SC2034 # for the scripts
+IMAGES=(hovercraft hovercraft-redis)
 
 # machine_of PROGRAM: prints the architecture of a binary, as `uname -m` names it.
 machine_of() {
@@ -34,7 +51,7 @@ execute() {
 # so they match its features.
 generate() {
     local shell
-    execute "$1" manual "$2" >&2
+    execute "$1" manual "$2" >/dev/null
     gzip -9n "$2"/*.1
     for shell in bash fish zsh; do execute "$1" completions $shell >"$2/$shell"; done
 }
