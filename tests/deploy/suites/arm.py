@@ -236,7 +236,7 @@ class Mixed(ClusterTest):
 
 
 class Seeds(unittest.TestCase):
-    SEEDS = {"kv": range(1, 7), "locks": [9, 10], "counter": [9, 10]}
+    SEEDS = {"kv": [1, 3, 4, 6, 12, 18], "locks": [9, 10], "counter": [9, 10]}
 
     def test_a_seed_gives_the_same_trace_and_the_same_datagrams(self):
         faults = collections.Counter()

@@ -407,6 +407,32 @@ class Resizing(Deployment):
             self.assert_voters(1, 2, 3, 4, 5)
 
 
+class Rotation(Deployment):
+    """These tests have a cluster of their own, because its archive will need two keys."""
+
+    def test_a_binary_is_checked_against_the_archive(self):
+        self.wait_until_ready("hovercraft-archiver")
+        run(f"rm -rf archive newest\n{recipe('Update', 1)}")
+
+    def test_the_key_is_rotated(self):
+        first_steps, last_step = recipe("Rotate the key"), recipe("Rotate the key", 1)
+        function = re.search(r"^rotate\(\) {.*^}", first_steps, re.MULTILINE | re.DOTALL)[0]
+        sh("cp client.key outdated.key")
+        sh("sed s/client.key/outdated.key/ client.toml >outdated.toml")
+
+        with Writer(self.connect):
+            run(first_steps)
+            # The server of the writers reloads this file.
+            sh(f"""
+                hovercraft key client test --cluster {MANIFESTS}/base/cluster.key --out new.key
+                mv new.key client.key
+            """)
+            sh("hovercraft kv incr visits --config outdated.toml --timeout 60")
+            run(f"{function}\n{last_step}")
+            self.drill()
+        refusal("hovercraft kv incr visits --config outdated.toml")
+
+
 class HostNetwork(EveryOverlay, Deployment):
     overlay = "host-network"
     pod_security = "privileged"
