@@ -46,8 +46,6 @@ const LOOK_UP_RETRY_DELAY: Duration = Duration::from_millis(500);
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(12);
 /// The same limit for a node that can start without the answers.
 const OPTIONAL_LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// An address that only a default route covers (RFC 5737).
-const ANYWHERE: Address = Address::v4(Ipv4Addr::new(192, 0, 2, 1), 9);
 
 section! {
     /// The configuration of a group: its nodes, their addresses and their behavior.
@@ -1105,10 +1103,14 @@ impl ClusterConfig {
 
     fn interface(&self) -> Interface {
         if self.interface == "auto" {
-            // If no name has resolved, the default route is the best guess.
             let is_unresolved = |entry: &NodeEntry| host::is_placeholder(entry.peers);
-            let guess = self.nodes.iter().all(is_unresolved).then_some(ANYWHERE);
-            let remote = self.remote_nodes().next().or(guess);
+            let guess = || {
+                self.nodes
+                    .iter()
+                    .all(is_unresolved)
+                    .then(this_machine::likely_peer)
+            };
+            let remote = self.remote_nodes().next().or_else(guess);
             return remote.map_or(Interface::Loopback, Interface::Toward);
         }
         let Ok(interface) = self.interface.parse();

@@ -13,8 +13,8 @@ use crate::trusted::{self, Untrusted};
 pub enum KeyError {
     /// The file can't be read.
     #[error(
-        "cannot read the key file {}: {source}; copy it from one of the cluster's machines, or \
-         create it with `hovercraft key new`",
+        "cannot read the key file {}: {source}; a client gets its key from `hovercraft key client`, \
+         and a node needs the cluster's, which `hovercraft key new` created",
         path.display()
     )]
     Unreadable {

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use hovercraft_multicast::fan_out::Route;
+use hovercraft_multicast::fan_out::{Route, interfaces};
 use r2p2::Address;
 
 use super::host;
@@ -20,6 +20,23 @@ pub(super) fn address_towards(nodes: impl Iterator<Item = Address>) -> Option<Ip
     nodes
         .filter(|node| !node.ip().is_loopback() && !host::is_placeholder(*node))
         .find_map(|other| Some(Route::to(other).ok()?.source))
+}
+
+/// Returns an address whose route probably leads to the other nodes too, for a node that knows
+/// none of theirs: one behind the default route or, without that, on the first real interface.
+pub(crate) fn likely_peer() -> Address {
+    // This range is reserved for documentation (RFC 5737), so only a default route covers it.
+    const ANYWHERE: Address = Address::v4(Ipv4Addr::new(192, 0, 2, 1), 9);
+    if Route::to(ANYWHERE).is_ok() {
+        return ANYWHERE;
+    }
+
+    let interfaces = interfaces().unwrap_or_default().into_iter();
+    interfaces
+        .filter(|interface| interface.up && !interface.loopback)
+        .flat_map(|interface| interface.addresses)
+        .find(IpAddr::is_ipv4)
+        .map_or(ANYWHERE, |ip| Address::new(ip, ANYWHERE.port()))
 }
 
 /// Returns this machine's addresses, if `/etc/hosts` lists them under `name` plus a search domain.
