@@ -131,7 +131,8 @@ spec:
                 - --latest
                 - --until=end
                 - --out=/var/lib/hovercraft/backup
-                - --config=/etc/hovercraft/cluster.toml
+                # With --config, the drill would fail while the nodes' names don't resolve.
+                - --key=/etc/hovercraft/cluster.key
               # It needs as much memory as a node, and disk space for the tables and the backup.
               resources:
                 requests: {cpu: 100m, memory: 2Gi, ephemeral-storage: 10Gi}

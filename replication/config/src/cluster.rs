@@ -36,7 +36,7 @@ use crate::NODES_MAX;
 use crate::client_options::{ClientOptions, Frontend, PACKET_MAX_FLOOR};
 use crate::datapath::{self, without_bypass};
 use crate::keys::KeySource;
-use crate::names::{Names, Resolved, host, resolver, this_machine};
+use crate::names::{Names, NodeNames, Resolved, host, resolver, this_machine};
 use crate::trusted::own_uid;
 
 /// The default key file, created by the first process of a local cluster.
@@ -267,7 +267,8 @@ impl ClusterConfig {
         let deadline = clock.now() + timeout;
         let file = File::parse(&read(path)?).map_err(|error| in_file(path, error.into()))?;
         let load = || {
-            let config = Self::from_file(&file).map_err(|error| in_file(path, error))?;
+            let config =
+                Self::from_file(&file, Some(node)).map_err(|error| in_file(path, error))?;
             config.check_node_host_name(node)?;
             Ok::<_, ConfigError>(config)
         };
@@ -348,9 +349,9 @@ impl ClusterConfig {
     }
 
     /// Resolves the host names again, which blocks for up to 2 s. A name that doesn't resolve keeps
-    /// its address.
+    /// its address. `own` is the node that this process runs, if any.
     #[doc(hidden)]
-    pub fn look_up_again(&mut self) {
+    pub fn look_up_again(&mut self, own: Option<NodeId>) {
         let found = resolver::within(OPTIONAL_LOOK_UP_TIMEOUT, || {
             self.names.start_look_ups();
             self.names.look_up()
@@ -361,6 +362,39 @@ impl ClusterConfig {
             }
         }
         self.set_role_addresses(&found);
+        self.forget_shared_addresses(own);
+    }
+
+    /// Treats a name as unresolved if it has the address of a node with another name.
+    ///
+    /// A new pod may get the address of one that has just been deleted, while DNS still returns it
+    /// for the old name too. That passes within seconds, so it's not an invalid configuration. We
+    /// can't tell which record is outdated, but `own` needs an address to start, and a client finds
+    /// the members through whichever node answers.
+    fn forget_shared_addresses(&mut self, own: Option<NodeId>) {
+        let mut entries: Vec<_> = (self.nodes.iter_mut())
+            .map(|entry| (self.names.host_of(entry.node()), entry))
+            .collect();
+        entries.sort_by_key(|(name, entry)| (name.is_some(), Some(entry.node()) != own));
+
+        let mut names_by_address = BTreeMap::new();
+        for (name, entry) in entries {
+            let first_name = names_by_address.entry(entry.peers).or_insert(name.clone());
+            if *first_name != name
+                && !entry.peers.ip().is_loopback()
+                && let Some(Ok(placeholders)) = self
+                    .names
+                    .of_node(entry.node())
+                    .map(NodeNames::placeholders)
+            {
+                tracing::warn!(
+                    address = %entry.peers,
+                    "the name of {} has the address of another node, so it counts as unresolved",
+                    entry.node()
+                );
+                entry.set_addresses(placeholders);
+            }
+        }
     }
 
     /// Adopts the addresses of the aggregator, gateway and router that a lookup has found.
@@ -377,7 +411,7 @@ impl ClusterConfig {
 
     /// Gives this machine its real address, if its name is an [alias](this_machine::is_alias) for
     /// loopback although the cluster spans machines.
-    fn resolve_alias(&mut self) -> Result<(), Problem> {
+    fn resolve_alias(&mut self, own: Option<NodeId>) -> Result<(), Problem> {
         let peers = self.nodes.iter().map(|entry| entry.peers);
         self.names.other_machines = peers.filter(|peer| !peer.ip().is_loopback()).collect();
         if self.names.other_machines.is_empty() {
@@ -402,7 +436,7 @@ impl ClusterConfig {
             }
         }
         if has_alias {
-            self.look_up_again();
+            self.look_up_again(own);
         }
         Ok(())
     }
@@ -448,8 +482,8 @@ impl ClusterConfig {
     }
 
     /// Builds a validated configuration from `file`, resolving its host names and discovering its
-    /// nodes.
-    fn from_file(file: &File) -> Result<Self, ConfigError> {
+    /// nodes. `own` is the node that this process will run, if any.
+    fn from_file(file: &File, own: Option<NodeId>) -> Result<Self, ConfigError> {
         let schema = Self::schema();
         file.check_keys(&schema)?;
         let misplaced_keys = file.misplaced_keys(&schema);
@@ -468,7 +502,8 @@ impl ClusterConfig {
             config.nodes = discovered.entries;
             config.names.nodes = discovered.names;
         }
-        config.resolve_alias()?;
+        config.resolve_alias(own)?;
+        config.forget_shared_addresses(own);
         config.map_groups_to_ipv6();
 
         let validation = config.validate_all();
@@ -554,7 +589,7 @@ impl TryFrom<File> for ClusterConfig {
 
     fn try_from(file: File) -> Result<Self, ConfigError> {
         resolver::within(LOOK_UP_TIMEOUT, || {
-            let config = Self::from_file(&file)?;
+            let config = Self::from_file(&file, None)?;
             // A client needs one node to start from.
             let is_unresolved = |entry: &NodeEntry| host::is_placeholder(entry.requests);
             if config.nodes.iter().all(is_unresolved) {

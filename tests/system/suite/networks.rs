@@ -328,8 +328,7 @@ fn up_works_without_any_multicast_route() {
     assert_eq!(Up::start(&[]).kv(&["incr", "n"]).good().trim(), "1");
 }
 
-/// As in Kubernetes, a replaced node has a new address, while its name still has the old one, or
-/// none. In the second round, no name resolves at all.
+/// As in Kubernetes, a replaced node has a new address, while DNS is out of date.
 #[test]
 fn a_node_starts_and_answers_its_probes_whatever_its_name_says() {
     let Some(mut site) = Site::enter(Network::Bridge) else {
@@ -345,13 +344,19 @@ fn a_node_starts_and_answers_its_probes_whatever_its_name_says() {
 
     site.start(&config, &NODES[..2]);
     let load = load();
-    for is_stale in [true, false] {
+    for dns in ["outdated", "down", "shared"] {
         until("the node is ready", || probe(NODES[2], "readyz").0);
         let old_names = fs::read_to_string(HOSTS).unwrap();
         site.kill(NODES[2]);
         let at = site.namespaces.move_host(NODES[2]).unwrap();
         let new_names = fs::read_to_string(HOSTS).unwrap();
-        fs::write(HOSTS, if is_stale { &old_names } else { "" }).unwrap();
+        let names = match dns {
+            "outdated" => old_names,
+            "down" => String::new(),
+            // The node has inherited an address that DNS still returns for node 1.
+            _ => format!("{at} n1.test n3.test\n"),
+        };
+        fs::write(HOSTS, names).unwrap();
 
         site.run(NODES[2]);
         until("the replaced node is ready", || probe(NODES[2], "readyz").0);

@@ -75,7 +75,7 @@ impl Operator {
             && self.misses_a_founder(&config, without)
         {
             // The names of new containers can be missing or outdated for as long as DNS caches them.
-            config.look_up_again();
+            config.look_up_again(None);
         }
 
         let timeout = deadline.since(self.now());

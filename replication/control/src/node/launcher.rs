@@ -101,7 +101,7 @@ impl Launcher {
         let node = entry.node();
         // The name may exist by now, and this run may need it to join again.
         if entry.resolved_addresses().is_none() && lifecycle.restarts() > 0 {
-            config.look_up_again();
+            config.look_up_again(Some(node));
             *entry = config.entry(node).copied().unwrap_or(*entry);
         }
 
