@@ -512,7 +512,8 @@ fn publish(port: u16, target: &str) {
     let open_flow = move |published: &Arc<UdpSocket>, client: SocketAddr| {
         let flow = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         flow.connect(&target).unwrap();
-        let (replies, published) = (flow.try_clone().unwrap(), Arc::clone(published));
+        let replies = flow.try_clone().unwrap();
+        let published = Arc::clone(published);
         thread::spawn(move || {
             let mut datagram = [0; 2048];
             loop {
