@@ -2,7 +2,6 @@
 
 import contextlib
 import ctypes
-import re
 import shlex
 import shutil
 import socket
@@ -19,13 +18,6 @@ USER = "alice"
 HOME = "/disk/my home"
 HTTP = ("127.0.0.1", 8080)
 CLONE_NEWNET = 0x40000000
-
-
-def examples(heading):
-    """Returns the `sh` blocks between a heading of deploy/README.md and the next heading."""
-    page = (SOURCE / "deploy/README.md").read_text()
-    section = re.search(rf"^##+ {heading}\n(.*?)(?=^##|\Z)", page, re.M | re.S)[1]
-    return re.findall(r"^```sh\n(.*?)^```", section, re.M | re.S)
 
 
 class Laptop(Host):

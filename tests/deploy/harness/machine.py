@@ -66,5 +66,6 @@ def prepare_debian():
         return
     print(f"installing Debian 13 in {ROOT}, which takes a few minutes", flush=True)
     confined = "unshare --mount --pid --uts --ipc --fork --kill-child --mount-proc".split()
-    subprocess.run([*confined, Path(__file__).parent / "install-debian", ROOT, *packages], check=True)
+    script = Path(__file__).parent / "install-debian"
+    subprocess.run([*confined, script, ROOT, *packages], check=True)
     stamp.write_text("\n".join(packages))

@@ -109,7 +109,8 @@ def hold():
     namespace = os.stat("/proc/self/ns/pid").st_ino
     (WORK / "environment").write_text(sh("export -p") + f"\ncd {WORK}\n")
     print(f"Holding. Enter the sandbox with the commands below, and `touch {WORK}/done` to leave.")
-    print(f"    nsenter --all --target $(lsns --noheadings --output PID {namespace} | head -n 1) bash")
+    process = f"$(lsns --noheadings --output PID {namespace} | head -n 1)"
+    print(f"    nsenter --all --target {process} bash")
     print(f"    . {WORK}/environment")
     wait_for("the file `done`", (WORK / "done").exists, TIME_LIMIT)
 

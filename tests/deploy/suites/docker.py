@@ -8,7 +8,8 @@ import time
 import unittest
 
 from harness import images
-from harness.laptop import HTTP, USER, Laptop, examples
+from harness.documents import examples
+from harness.laptop import HTTP, USER, Laptop
 from harness.shell import CommandFailed, sh, wait_for
 
 NEEDS = ["hosts", "git", "strip"]

@@ -13,6 +13,7 @@ from datetime import datetime
 from pathlib import Path
 
 from harness import images
+from harness.documents import examples
 from harness.kubernetes import Kubernetes, condition, is_ready
 from harness.paths import SOURCE
 from harness.shell import CommandFailed, sh, wait_for
@@ -21,7 +22,6 @@ from harness.writer import Writer, over_http, over_redis, start_http
 NEEDS = ["hosts", "kubernetes", "jq", "openssl", "sysctl"]
 
 REPLACEMENTS = int(os.environ.get("REPLACEMENTS", 20))
-README = (SOURCE / "deploy/README.md").read_text()
 # A copy in the sandbox's current directory, which the tests edit as a user would.
 MANIFESTS = Path("deploy/kubernetes")
 STATEFUL_SET = "/apis/apps/v1/namespaces/default/statefulsets/hovercraft"
@@ -38,13 +38,12 @@ fan_out = "{fan_out}"
 
 def recipe(heading, block=0):
     """Returns a block of commands from the README."""
-    section = README.split(f"\n### {heading}\n")[1].split("\n##")[0]
-    return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[block]
+    return examples(heading)[block]
 
 
 def run(script):
     """Runs commands with the README's `hc` function."""
-    (function,) = re.findall(r"^hc\(\) .*kubectl.*$", README, re.MULTILINE)
+    (function,) = re.findall(r"^hc\(\) .*$", recipe("First cluster"), re.MULTILINE)
     return sh(f"{function}\n{script}", timeout=900)
 
 

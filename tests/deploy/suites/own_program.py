@@ -10,7 +10,8 @@ import time
 import unittest
 
 from harness import images
-from harness.laptop import HOME, Laptop, examples
+from harness.documents import examples
+from harness.laptop import HOME, Laptop
 from harness.paths import SOURCE, TOOLS
 from harness.shell import sh
 

@@ -13,6 +13,7 @@ import unittest
 import urllib.parse
 import urllib.request
 
+from harness.documents import DEPLOY, examples
 from harness.host import Host
 from harness.paths import SHARED, SOURCE, TOOLS, program
 from harness.shell import CommandFailed, sh, wait_for
@@ -26,7 +27,6 @@ OLD, NEW = "0.1.0", "0.1.1"
 
 OPERATING = "docs/operations/operating.md"
 UNDO = "docs/operations/undo.md"
-DEPLOY = "deploy/README.md"
 
 # These warnings of `doctor` and Prometheus depend on the speed and the free space of the machine
 # that runs the tests.
@@ -43,8 +43,7 @@ def prepare():
 
 def recipe(page, heading, block=0):
     """Returns the lines of a block of shell commands under a document's heading."""
-    section = re.split(rf"(?m)^#+ {re.escape(heading)}\n", (SOURCE / page).read_text())[1]
-    return re.findall(r"(?s)```sh\n(.*?)```", section)[block].splitlines()
+    return examples(heading, page)[block].splitlines()
 
 
 class Machine(Host):
