@@ -20,11 +20,12 @@ use crate::checked::CheckedLoad;
 use crate::checked::recorded::Recorded;
 use crate::checked::replay::Replay;
 use crate::health::Finding;
+use crate::json::{from_text, to_json};
 use crate::methods::{JsonMethod, JsonMethods};
 use crate::output::Failure;
 use crate::replica::Replica;
 use crate::requests::RequestGenerator;
-use crate::runnable::{Runnable, from_text, to_json};
+use crate::runnable::Runnable;
 use crate::versions::Candidate;
 
 const SAMPLE_COUNT: usize = 200;

@@ -9,8 +9,8 @@ use hovercraft_core::Service;
 use hovercraft_core::service::{KEY_OF_SESSION, decode_message, decode_request};
 use serde_json::{Value, json};
 
+use crate::json::to_json;
 use crate::output::to_hex;
-use crate::runnable::to_json;
 
 type ToJson = fn(&Bytes) -> Option<String>;
 

@@ -9,7 +9,6 @@ use hovercraft_core::applier::{Applier, Committed, Effect, Part, Work};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::EntryKind;
-use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::service::{Reply, Versions};
 use hovercraft_core::snapshot::{
@@ -245,7 +244,7 @@ impl Replay {
 
         // A single tick can change as many rows as a whole batch of requests.
         let batches = records
-            .split_inclusive(|record| TickEntry::may_fire_timers(&record.entry, &record.body))
+            .split_inclusive(|record| record.entry.may_fire_timers(&record.body))
             .flat_map(|records| records.chunks(LOOK_AHEAD));
         for batch in batches {
             self.execute_records(segment, batch, observer)?;

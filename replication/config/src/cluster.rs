@@ -609,7 +609,7 @@ impl ClusterConfig {
 
     fn validate_all(&self) -> Result<(), Problem> {
         for section in self.sections() {
-            section.check_ranges()?;
+            section.check_ranges().map_err(Problem::OutOfRange)?;
         }
         self.validate_datapath()?;
         self.validate_durability()?;

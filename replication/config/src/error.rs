@@ -9,6 +9,7 @@ use r2p2_udp::UnknownDatapath;
 use crate::NODES_MAX;
 use crate::discovery::DiscoveryError;
 use crate::names::host::LookUpError;
+use crate::schema::OutOfRange;
 
 /// An error in loading or validating a configuration.
 ///
@@ -241,13 +242,8 @@ pub(crate) enum Problem {
     },
     #[error(transparent)]
     Datapath(#[from] UnknownDatapath),
-    #[error("{field} is {value}, but must be from {range}. {help}")]
-    OutOfRange {
-        field: String,
-        value: String,
-        range: String,
-        help: String,
-    },
+    #[error(transparent)]
+    OutOfRange(OutOfRange),
     #[error(
         "there is no node n{node} in `nodes`; the configured ids are {}",
         known.iter().map(u16::to_string).collect::<Vec<_>>().join(", ")

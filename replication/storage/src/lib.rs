@@ -48,6 +48,7 @@ pub mod store;
 pub mod tables;
 mod task;
 mod unsynced;
+mod writer;
 
 pub use config::{SEGMENT_BYTES, StoreConfig};
 pub use reader::DiskWal;

@@ -21,7 +21,7 @@ use hovercraft_core::storage::{Identity, StorageError};
 
 use super::codec::Payload;
 use super::identity;
-use super::unsynced::Writer;
+use super::writer::Writer;
 use super::{codec, record};
 
 const IDENTITY: &str = "identity";

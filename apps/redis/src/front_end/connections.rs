@@ -9,14 +9,13 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
 use super::connection::{Connection, Context, STALL_TIMEOUT, SYNTAX, ServeOutcome};
-use super::exports::ExportRequest;
 use super::info;
+use super::outgoing::Outgoing;
 use super::probe::Probe;
 use super::stream::Stream;
 use super::tally::Tally;
 use super::tls::Certificate;
 use super::transfers::{Candidate, Transfers};
-use crate::request::Part;
 use crate::resp::{Command, read, write};
 use crate::table::is_keyword;
 
@@ -26,10 +25,10 @@ pub(super) const CONNECTIONS_MAX: usize = 10_000;
 /// ones first.
 const MEMORY_MAX: usize = 256 << 20;
 
-#[derive(Debug)]
-pub(super) struct Outgoing {
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExportRequest {
+    pub(super) connection: u64,
     pub(super) user: usize,
-    pub(super) part: Part,
 }
 
 #[derive(Debug)]

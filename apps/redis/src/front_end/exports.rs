@@ -14,7 +14,7 @@ use mio::unix::pipe::Receiver;
 use mio::{Interest, Registry, Token};
 
 use super::connection::Connection;
-use super::connections::Connections;
+use super::connections::{Connections, ExportRequest};
 use crate::moving::{Directory, Export};
 use crate::resp::write;
 
@@ -24,12 +24,6 @@ const EXPORTS_MAX: usize = 2;
 const OUTPUT_MAX: usize = 256 << 10;
 const STEP_LEN: usize = 64 << 10;
 const STEPS_MAX: usize = 8;
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ExportRequest {
-    pub(super) connection: u64,
-    pub(super) user: usize,
-}
 
 #[derive(Debug)]
 struct RunningExport {

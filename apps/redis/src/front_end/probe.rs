@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use hovercraft::Instant;
 
-use super::connections::Outgoing;
 use super::info;
+use super::outgoing::Outgoing;
 use super::sentinel::Sentinel;
 use super::tally::Tally;
 use crate::counters::{Counts, Report};

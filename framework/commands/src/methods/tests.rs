@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::runnable::{from_text, to_json};
+use crate::json::{from_text, to_json};
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
 enum Request {

@@ -3,11 +3,12 @@
 //! A stopped container disappears from DNS, but the other nodes must still start, so an
 //! unresolvable name gets a placeholder address.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Deserializer, de};
 
+pub use super::local::is_local;
 use super::resolver;
 pub use super::resolver::ResolveError;
 
@@ -80,11 +81,6 @@ pub(super) fn start_look_ups<'a>(addresses: impl Iterator<Item = &'a String>) {
             .filter(|text| is_name(text))
             .filter_map(|text| Some(split_host_port(text).ok()?.0)),
     );
-}
-
-/// Whether `ip` belongs to this machine.
-pub fn is_local(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Whether a wildcard socket may send from `ip`, which is one of this machine's addresses.

@@ -1,6 +1,7 @@
 //! Host names in the configuration, which running processes keep resolving.
 
 pub mod host;
+mod local;
 pub(crate) mod resolver;
 pub(crate) mod srv;
 pub(crate) mod this_machine;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::{srv, this_machine};
+use super::{local, srv};
 
 /// IP addresses, or SRV targets.
 type Answer = Result<Vec<String>, ResolveError>;
@@ -83,9 +83,9 @@ pub(super) fn look_up(name: &str) -> Answer {
 
 fn query(name: &str) -> Answer {
     if srv::is_srv_name(name) {
-        return srv::query(name);
+        return srv::query(name).ok_or(ResolveError::NoRecords);
     }
-    let own = this_machine::addresses_under_full_name(name);
+    let own = local::addresses_under_full_name(name);
     if !own.is_empty() {
         return Ok(own.iter().map(IpAddr::to_string).collect());
     }

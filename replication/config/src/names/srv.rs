@@ -5,8 +5,6 @@ use std::ffi::{CString, c_char, c_int};
 
 use bytes::Buf as _;
 
-use super::resolver::ResolveError;
-
 const CLASS_INTERNET: c_int = 1;
 const TYPE_SRV: u16 = 33;
 /// Limits the labels and compression pointers in a name, to break pointer loops.
@@ -32,9 +30,10 @@ pub(crate) fn is_srv_name(name: &str) -> bool {
     name.starts_with('_')
 }
 
-/// Returns the SRV targets of `name`, without a time limit.
-pub(super) fn query(name: &str) -> Result<Vec<String>, ResolveError> {
-    let text = CString::new(name).map_err(|_| ResolveError::NoRecords)?;
+/// Returns the SRV targets of `name`, without a time limit, or `None` if the response is missing,
+/// empty or malformed.
+pub(super) fn query(name: &str) -> Option<Vec<String>> {
+    let text = CString::new(name).ok()?;
 
     let mut reply = vec![0; u16::MAX.into()];
     // SAFETY: `text` is NUL-terminated, and `reply` is as long as the length we pass.
@@ -49,9 +48,7 @@ pub(super) fn query(name: &str) -> Result<Vec<String>, ResolveError> {
     };
 
     reply.truncate(usize::try_from(len).unwrap_or(0));
-    parse_targets(&reply)
-        .filter(|targets| !targets.is_empty())
-        .ok_or(ResolveError::NoRecords)
+    parse_targets(&reply).filter(|targets| !targets.is_empty())
 }
 
 /// Extracts each SRV target from a DNS response as `host:port`.

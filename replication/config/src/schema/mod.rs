@@ -7,7 +7,15 @@ use std::ops::RangeInclusive;
 
 use toml::Value;
 
-use super::error::Problem;
+/// A field whose value is outside its declared range.
+#[derive(Debug, thiserror::Error)]
+#[error("{field} is {value}, but must be from {range}. {help}")]
+pub(crate) struct OutOfRange {
+    field: String,
+    value: String,
+    range: String,
+    help: String,
+}
 
 /// Declares a configuration table as a struct.
 ///
@@ -189,7 +197,7 @@ impl Section {
         self.fields.iter().map(|field| field.name)
     }
 
-    pub(super) fn check_ranges(&self) -> Result<(), Problem> {
+    pub(super) fn check_ranges(&self) -> Result<(), OutOfRange> {
         for field in &self.fields {
             let (Some(value), Some(range)) = (&field.out_of_range_value, &field.range) else {
                 continue;
@@ -200,7 +208,7 @@ impl Section {
                 (name, None) => format!("{name}.{}", field.name),
                 (name, Some(index)) => format!("{name}[{index}].{}", field.name),
             };
-            return Err(Problem::OutOfRange {
+            return Err(OutOfRange {
                 field: path,
                 value: value.clone(),
                 range: range.clone(),

@@ -335,6 +335,13 @@ impl Entry {
         }
     }
 
+    /// Whether this is a tick whose `body` allows timers to fire.
+    #[inline]
+    pub fn may_fire_timers(&self, body: &[u8]) -> bool {
+        self.kind == EntryKind::Tick
+            && TickEntry::parse(body).is_some_and(|tick| tick.timers_max > 0)
+    }
+
     /// Number of operations that are reads.
     pub const fn read_count(&self) -> u8 {
         match self.request.bundling {

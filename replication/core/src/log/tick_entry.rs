@@ -4,7 +4,6 @@ use bytes::{Buf, BufMut, Bytes};
 use hovercraft_multicast::message::NUMBER_MAX;
 use r2p2::Address;
 
-use super::entry::{Entry, EntryKind};
 use crate::service::{SessionEnd, UnixTime};
 
 /// Maximum number of session updates per entry, chosen so that it fits in one peer message.
@@ -57,12 +56,6 @@ const UPDATE_LEN: usize = 50;
 impl TickEntry {
     /// The most timers that one entry can fire.
     pub const TIMERS_MAX: u16 = 1024;
-
-    /// Whether `entry` is a tick whose `body` allows timers to fire.
-    #[inline]
-    pub fn may_fire_timers(entry: &Entry, body: &[u8]) -> bool {
-        entry.kind == EntryKind::Tick && Self::parse(body).is_some_and(|tick| tick.timers_max > 0)
-    }
 
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {

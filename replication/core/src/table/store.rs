@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
 use bytes::Bytes;
 
@@ -556,8 +556,8 @@ impl Store {
 impl Drop for Store {
     fn drop(&mut self) {
         let views = std::mem::take(&mut *lock(&self.directory.read_views));
-        for view in views.iter().filter_map(WeakTable::upgrade) {
-            view.write().close();
+        for view in views.iter().filter_map(Weak::upgrade) {
+            view.close();
         }
     }
 }

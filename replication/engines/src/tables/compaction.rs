@@ -22,7 +22,8 @@ use hovercraft_core::storage::{DiskSpace, StorageError};
 
 use super::directory::Purpose;
 use super::file::{Direction, FileWriter, SortedFile};
-use super::runs::{MergeIterator, Run, Runs};
+use super::run::Run;
+use super::runs::{MergeIterator, Runs};
 use super::tree::Tree;
 
 const SIMILAR_RUNS_MIN: usize = 10;

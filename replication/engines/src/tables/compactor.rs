@@ -8,7 +8,8 @@ use std::time::Duration;
 use hovercraft_core::storage::{DiskSpace, StorageError};
 
 use super::compaction::{self, Merge};
-use super::runs::{Run, Runs};
+use super::run::Run;
+use super::runs::Runs;
 use super::tree::Tree;
 
 const READ_POLLS_MAX: u32 = 200;

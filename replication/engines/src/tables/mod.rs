@@ -21,10 +21,12 @@
 mod compaction;
 mod compactor;
 mod directory;
+mod extent;
 mod file;
 mod prefetched;
 mod read_ahead;
 mod readers;
+mod run;
 mod runs;
 mod scrub;
 #[cfg(test)]

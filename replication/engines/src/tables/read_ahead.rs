@@ -14,8 +14,8 @@ use hovercraft_core::storage::StorageError;
 use lsm_tree::Slice;
 
 use super::directory::Directory;
-use super::runs::Run;
-use super::warm_up::{Extent, READ_LEN};
+use super::extent::{Extent, READ_LEN};
+use super::run::Run;
 
 /// How far to read ahead, in all runs together. This takes a cloud disk about 70 ms.
 const AHEAD_BYTES: u64 = 8 << 20;

@@ -12,7 +12,8 @@ use hovercraft_core::table::{Batch, TableId, TableSize};
 
 use super::directory::{Directory, Purpose};
 use super::file::{ENTRY_OVERHEAD, Entry, FileWriter, SortedFile};
-use super::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
+use super::run::Run;
+use super::runs::{Live, PREFIX_LEN, Runs, prefixed};
 
 /// Target number of files for the live data. They are kept small because a merge needs free space
 /// for one file per run.

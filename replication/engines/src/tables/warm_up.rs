@@ -10,25 +10,15 @@
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::thread;
 
+use super::extent::{Extent, READ_LEN};
 use super::runs::Runs;
 use super::tree::Tree;
-
-/// The largest I/O of common cloud disks.
-pub(super) const READ_LEN: u64 = 256 << 10;
 
 /// How much the warm-up may read for each read that has waited for the disk. A few stray misses
 /// after an ordinary restart then don't make it go through gigabytes that are already cached.
 pub(super) const BYTES_PER_MISS: u64 = 1 << 20;
-
-/// A part of a file to read.
-#[derive(Debug)]
-pub(super) struct Extent {
-    pub(super) path: PathBuf,
-    pub(super) offsets: Range<u64>,
-}
 
 /// Lists up to `bytes_max` bytes of `runs`, the most useful ones first.
 ///

@@ -66,7 +66,8 @@ use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, 
 use crate::replay::{Replay, Replayed};
 use crate::segment::{self, Segment};
 use crate::task::Task;
-use crate::unsynced::{Writer, evict_segments, last_reached_segment, sync_segments};
+use crate::unsynced::{evict_segments, last_reached_segment, sync_segments};
+use crate::writer::Writer;
 use crate::{DiskWal, Safety, StoreConfig, high_water, space};
 
 const FIRST_SEGMENT: u64 = 1;

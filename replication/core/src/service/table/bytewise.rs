@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWrite
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::file::FileReader;
 use super::layers::Layers;
 use super::page::ReadAhead;
 use super::scope::{self, Deserialized};
@@ -227,7 +228,7 @@ impl ByteTable {
         let layers = self.read();
         let view = Self::from_layers(layers.view());
         if let Some(base) = layers.base() {
-            base.register_view(&view);
+            base.register_view(Arc::<Shared>::downgrade(&view.0));
         }
         Some(view)
     }
@@ -278,11 +279,14 @@ impl ByteTable {
     }
 }
 
-impl WeakTable {
-    pub(super) fn is_alive(&self) -> bool {
-        self.0.strong_count() > 0
+impl FileReader for Shared {
+    fn close(&self) {
+        let layers = self.layers.write();
+        layers.unwrap_or_else(PoisonError::into_inner).close();
     }
+}
 
+impl WeakTable {
     pub(crate) fn upgrade(&self) -> Option<ByteTable> {
         self.0.upgrade().map(ByteTable)
     }

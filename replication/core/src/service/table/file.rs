@@ -1,9 +1,8 @@
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use super::bytewise::WeakTable;
-use super::{ByteTable, Engine, EngineFiles, Scan, StoredValue, TableId, Version, Visit};
+use super::{Engine, EngineFiles, Scan, StoredValue, TableId, Version, Visit};
 use crate::panics::lock;
 use crate::storage::StorageError;
 
@@ -17,7 +16,12 @@ pub(crate) struct Directory {
     /// Held from renaming a damaged file until `failure` is set, and while removing such a file.
     pub(crate) set_aside_lock: Mutex<()>,
     /// The views of slow reads that use these files.
-    pub(crate) read_views: Mutex<Vec<WeakTable>>,
+    pub(crate) read_views: Mutex<Vec<Weak<dyn FileReader>>>,
+}
+
+/// A view that may outlive the store, and so has to give up its file when the node stops.
+pub(crate) trait FileReader: Send + Sync {
+    fn close(&self);
 }
 
 #[derive(Debug)]
@@ -142,15 +146,15 @@ impl Base {
     }
 
     /// Lets the store take the file away from `view` when the node stops.
-    pub(super) fn register_view(&self, view: &ByteTable) {
+    pub(super) fn register_view(&self, view: Weak<dyn FileReader>) {
         let mut views = lock(&self.file.guard.directory.read_views);
         // Pruning only when the vector is full takes amortized constant time.
         if views.len() == views.capacity() {
-            views.retain(WeakTable::is_alive);
+            views.retain(|view| view.strong_count() > 0);
             let len = views.len();
             views.reserve(len);
         }
-        views.push(view.downgrade());
+        views.push(view);
     }
 
     /// Returns the table's id if it reads the latest version of `file`.

@@ -77,7 +77,7 @@ fn a_warm_up_reads_recent_runs_then_indexes_then_older_rows_up_to_its_limit() {
 
     let extents = warm_up::plan(&runs, LIMIT);
     let mut parts = Vec::from_iter(extents.iter().map(|extent| {
-        let has_path = |run: &runs::Run| run.files.iter().any(|file| file.path() == extent.path);
+        let has_path = |run: &run::Run| run.files.iter().any(|file| file.path() == extent.path);
         let file_len = fs::metadata(&extent.path).unwrap().len();
         let part = match (extent.offsets.start, extent.offsets.end == file_len) {
             (0, true) => "all",

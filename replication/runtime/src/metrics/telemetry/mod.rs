@@ -21,6 +21,7 @@
 
 mod methods;
 mod recorder;
+mod sampling;
 mod stopwatch;
 mod trace;
 

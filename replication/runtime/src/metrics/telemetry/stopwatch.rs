@@ -9,7 +9,7 @@ use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::Node;
 use r2p2::Instant;
 
-use super::trace::is_sampled;
+use super::sampling::is_sampled;
 
 /// Maximum number of appends tracked. Beyond it, new ones are merged into the last.
 const APPENDS_MAX: usize = 4096;

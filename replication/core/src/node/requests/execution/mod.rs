@@ -38,7 +38,6 @@ use crate::id::{ClusterId, LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
-use crate::log::tick_entry::TickEntry;
 use crate::message::StateHash;
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
@@ -456,7 +455,7 @@ impl Execution {
 
             // A tick of a few bytes can change megabytes of rows. A node that is catching up has
             // many of them, and its checkpoints must get in between as they did on the leader.
-            if TickEntry::may_fire_timers(&record.entry, &record.body) {
+            if record.entry.may_fire_timers(&record.body) {
                 if (self.needs_after() + 1..index).contains(&self.last_timer_tick) {
                     return;
                 }
@@ -976,6 +975,7 @@ mod tests {
     use crate::applier::Cause;
     use crate::config::BuildInfo;
     use crate::log::settings::Settings;
+    use crate::log::tick_entry::TickEntry;
     use crate::message::AppendEntry;
     use crate::node::context::context;
     use crate::node::fixture::*;
