@@ -91,6 +91,7 @@ impl Bookmark {
         file.read_exact_at(&mut bytes, 0).ok()?;
 
         let (mut rest, checksum) = bytes.split_last_chunk()?;
+        // The file is never synced, so a power loss can leave any part of it.
         if guard!(
             "bookmark-damaged",
             codec::checksum(rest).to_be_bytes() != *checksum

@@ -238,6 +238,7 @@ fn parse_payload(from: &mut Bytes) -> Option<Payload<'static>> {
     let compacted = batch.compacted.map_or(0, |(index, _)| index);
     let highest_index = batch.first.max(before.last).max(compacted);
     let has_unknown_flags = flags & !KNOWN_FLAGS != 0;
+    // Callers compute `first - 1` and `last + 1`, which must not overflow.
     if has_unknown_flags || batch.first == 0 || highest_index > NUMBER_MAX {
         return None;
     }
@@ -300,6 +301,7 @@ fn parse_terms(from: &mut Bytes) -> Option<Terms> {
     for _ in 0..from.try_get_u32().ok()? {
         let first = read_number(from).filter(|first| *first > log.last())?;
         let term = read_number(from)?;
+        // The previous term's run ends just before this one.
         log.extend_to(first - 1, log.last_term());
         log.extend_to(first, term);
     }

@@ -105,6 +105,8 @@ impl Contents {
             log,
             ..
         } = &self.stored;
+        // `skip_to` gives lost entries the log's last term, so a batch with any other term, or one
+        // that overwrites entries, must not pass for an append.
         let is_plain_append = |term| term == log.last_term() && batch.first == log.last() + 1;
         let adds_boot_id = || batch.boot_ids.iter().any(|id| !boot_ids.contains(id));
         let changes_term_or_overwrites = || {
@@ -197,6 +199,7 @@ impl Contents {
             return false;
         };
 
+        // `apply_without_log` merges, but a summary's lists are complete.
         self.stored.boot_ids = Vec::new();
         self.stored.peers = Vec::new();
         self.apply_without_log(&payload.batch);
@@ -213,6 +216,8 @@ impl Contents {
             return false;
         }
 
+        // The node may have acknowledged these entries. It has to know that it once had them, so
+        // that it fetches them again instead of voting with a shorter log.
         if !mutated!(LostEntriesForgotten) {
             guard!("wal-lost-entries", position.last > self.stored.log.last());
             self.stored

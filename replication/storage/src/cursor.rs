@@ -136,6 +136,8 @@ impl Cursor {
                     return Ok(Some(self.consume(number, safe, len)));
                 }
             }
+            // After an invalid record, advance by only one word. Its length may be what is corrupt,
+            // so skipping that far could miss intact records.
             self.unread.start += (words_before_salt.max(1) * ALIGNMENT) as u64;
         }
         Ok(None)
@@ -158,6 +160,7 @@ impl Cursor {
         let Some(len) = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt) else {
             return Ok(None);
         };
+        // The length isn't verified yet, and a corrupt one could make us allocate 4 GiB.
         if len as u64 > self.remaining_len() {
             return Ok(None);
         }
@@ -223,6 +226,7 @@ impl Cursor {
                 if pages > UNREADABLE_PAGES_MAX {
                     return Err(error);
                 }
+                // A record that overlaps the page then fails its checksum, like any other damage.
                 self.buffer[from..to].fill(0);
                 self.unreadable = Some(Unreadable { pages, end, error });
             }

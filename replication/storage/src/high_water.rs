@@ -30,6 +30,7 @@ pub(super) fn read(file: &dyn File, salt: u64) -> Option<u64> {
     file.read_exact_at(words.as_flattened_mut(), offset).ok()?;
 
     let [mark, checksum] = words.map(u64::from_be_bytes);
+    // The checksum depends on the salt, so a recycled file's old mark is ignored too.
     if derive(salt, mark) != checksum {
         return None;
     }
@@ -65,6 +66,8 @@ impl HighWater {
             file.write_all_at(words.as_flattened(), self.mark_offset)?;
         }
 
+        // No ordinary sync has covered the new mark yet, for example at the first write after
+        // opening a segment. A power loss must not keep the records and lose the mark.
         if guard!("wal-write-beyond-high-water", end > self.synced_mark) {
             file.sync_data()?;
             self.on_synced();

@@ -69,6 +69,8 @@ impl Index {
             points, base, last, ..
         } = &*contents;
         let points_up_to_first = points.partition_point(|point| point.first <= first);
+        // A compacted entry may still be in a file, but it need not be the committed one: a
+        // snapshot can replace a log that conflicts with it.
         if points_up_to_first == 0 || first <= *base {
             return spans;
         }
@@ -197,10 +199,13 @@ impl IndexWriter {
                 point,
                 repair_end: Some(end),
             });
+            // A span's entries must be in order, so no span may continue across a repair.
             self.force_next_seek_point();
             return;
         }
 
+        // A scan must never meet two versions of an entry, so a batch that replaces entries starts
+        // a new span.
         let needs_point = batch.first != self.next_index
             || self
                 .last_point_offset
@@ -248,6 +253,8 @@ impl IndexWriter {
         *base = log.base().0;
         *last = log.last();
 
+        // The last point at or before the first live entry has to stay, because readers reach that
+        // entry from there.
         while points
             .get(1)
             .is_some_and(|second| second.first <= *base + 1)
@@ -274,6 +281,8 @@ impl IndexWriter {
 fn insert_repair_point(points: &mut VecDeque<SeekPoint>, point: SeekPoint, end: LogIndex) {
     let replaced_start = points.partition_point(|other| other.first < point.first);
     let replaced_end = points.partition_point(|other| other.first <= end);
+    // Suppose that a span holds entries 1 to 100, and 40 to 49 are repaired. Entries 50 to 100 are
+    // still in the old place, so they get a copy of the old point.
     let continuation = replaced_end.checked_sub(1).map(|position| SeekPoint {
         first: end,
         ..points[position]

@@ -193,6 +193,7 @@ impl DiskWal {
             };
 
             let batch = payload.batch.into_owned();
+            // The entry that we need was in a batch that we had to skip.
             if batch.first > gathered.next_index && !batch.records.is_empty() {
                 guard!("wal-read-skips-entry");
                 let missing = || {
@@ -268,6 +269,7 @@ impl Wal for DiskWal {
         let mut gathered = ReadProgress {
             records: Vec::new(),
             next_index: first,
+            // Always return at least one entry, or the caller could make no progress.
             bytes_left: bytes_max.max(1),
         };
         let spans_max =
@@ -298,11 +300,14 @@ impl Wal for DiskWal {
         let Some((first, newest)) = self.index.first_and_last_segments() else {
             return Ok(true);
         };
+        // A pass ends where the WAL ended when it started. Otherwise it might never catch up with a
+        // busy writer.
         let mut pass = self.pass.take().unwrap_or(ScrubPass {
             segment: 0,
             offset: 0,
             last: newest,
         });
+        // The pass is new, or compaction has overtaken it.
         if pass.segment < first.header.number {
             pass.segment = first.header.number;
             pass.offset = 0;
@@ -322,6 +327,7 @@ impl Wal for DiskWal {
             match self.scrub_segment(segment, pass.offset, bypass_limit) {
                 Ok(offset) if offset < segment.end => pass.offset = offset,
                 Err(error) if self.index.segment(pass.segment).is_some() => return Err(error),
+                // The segment is finished, or was removed during the read.
                 Ok(_) | Err(_) => {
                     pass.segment += 1;
                     pass.offset = 0;

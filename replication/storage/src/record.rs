@@ -104,6 +104,8 @@ impl SegmentHeader {
             return Err(damaged());
         }
 
+        // Only after the checksum, so that a flipped bit in the version counts as damage, which can
+        // be repaired, rather than as another release's store.
         Self::check_version(bytes)?;
 
         let mut from = &bytes[MAGIC.len()..];

@@ -28,6 +28,8 @@ impl Replay {
         Self {
             contents: Contents::default(),
             next_batch: 0,
+            // Compaction may have removed any number of batches, so nothing is known until the
+            // first summary.
             unknown_since: Some(0),
             safe_point: Some(safe_point),
         }
@@ -59,6 +61,8 @@ impl Replay {
         number: u64,
         payload: &Payload<'_>,
     ) -> Result<(), StorageError> {
+        // The manifest's summary takes its place among the batches, where it makes up for any that
+        // were lost before it.
         self.apply_safe_point(number);
         let expected_number = self.next_batch;
         self.next_batch = number;
@@ -75,6 +79,8 @@ impl Replay {
                 self.unknown_since = Some(expected_number);
             }
         }
+        // We don't know what the log looked like before this batch, so its entries can't be placed.
+        // A later summary will restore the log, or else `finish` fails.
         if self.unknown_since.is_some() {
             self.contents.apply_without_log(&payload.batch);
             return Ok(());
@@ -123,10 +129,13 @@ impl Replay {
         );
 
         let mut lost = self.unknown_since;
+        // No record follows the lost batches, so nothing says whether they only appended entries.
         if lost.is_none() && guard!("wal-lost-end-unrecovered", self.next_batch < safe) {
             lost = Some(self.next_batch);
         }
         match lost {
+            // Suppose that the lost batch held our vote for node 2. Continuing without it, we could
+            // vote for node 3 in the same term.
             Some(lost) if !mutated!(LostRevisionIgnored) => Err(StorageError::Damaged(format!(
                 "batch {lost} of the WAL is missing or does not match its checksum, and it \
                  may have changed the node's term or vote"

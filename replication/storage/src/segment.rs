@@ -129,6 +129,8 @@ impl Segment {
 
         self.is_dirty = true;
         record::append(&mut self.buffer, self.salt, number, safe, batch)?;
+        // A large group of batches shouldn't be held in memory twice. Writing early is harmless,
+        // because no batch counts before `persist`.
         if self.buffer.len() as u64 > self.stride {
             self.flush()?;
         }
@@ -188,9 +190,13 @@ impl Segment {
         self.buffer
             .resize((padded_end - self.buffer_offset) as usize, 0);
         let mut write = || {
+            // The mark goes first. Startup doesn't look beyond it, so it would miss a record there
+            // that proves an unreadable batch to have been persisted.
             if let Some(mark) = &mut self.high_water {
                 mark.raise_for(&*self.file, padded_end)?;
             }
+            // Grow by a whole stride, so that only one sync per stride has to wait for the file
+            // system's journal.
             if self.safety == Safety::Synced && padded_end > self.allocated_len {
                 let new_len = padded_end.next_multiple_of(self.stride);
                 write_zeros(&*self.file, padded_end, new_len)?;
@@ -200,8 +206,11 @@ impl Segment {
         };
         write().map_err(io_error)?;
 
+        // Not `padded_end`: the next record overwrites the padding, because a reader expects
+        // records to be contiguous.
         self.buffer_offset = end;
         self.buffer.clear();
+        // Don't keep the memory of one huge batch.
         self.buffer.shrink_to(2 * self.stride as usize);
         Ok(())
     }

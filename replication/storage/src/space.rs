@@ -33,6 +33,8 @@ pub fn free_at_start(
     {
         return Ok(None);
     }
+    // The newest intact snapshot doesn't reach the log, so the node keeps all its files until it
+    // has been repaired.
     if guard!("store-freeing-after-lost-state", stored.has_lost_state()) {
         return Ok(None);
     }

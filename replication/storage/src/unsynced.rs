@@ -37,6 +37,7 @@ impl Writer {
             .ok_or_else(|| io_error(io::Error::other("the system reports no kernel boot id")))?;
         let mut hasher = SipHasher13::new();
         hasher.write(id.as_bytes());
+        // No kernel may hash to `NONE` or `LOST`.
         Ok(Self(hasher.finish().max(Self::LOST.0 + 1)))
     }
 
@@ -50,6 +51,7 @@ impl Writer {
 
     /// Whether there was such a page cache, and it can't be relied on anymore.
     pub(crate) fn is_gone(self, files: &Files) -> bool {
+        // If the running kernel's id can't be read, we have to assume that it's another one.
         self != Self::NONE && Self::current(files) != Ok(self)
     }
 }
@@ -122,6 +124,8 @@ pub(crate) fn last_reached_segment(
     let start = manifest
         .number(ManifestKey::SyncedSegment)?
         .max(*listed.start());
+    // The disk may have kept any subset of the unsynced pages. If it has lost the end of segment 4
+    // but kept segment 5, the WAL has to end in 4 to remain a prefix.
     let mut next = manifest.synced_point()?.next;
     let mut reached = start;
 

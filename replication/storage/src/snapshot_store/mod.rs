@@ -226,6 +226,8 @@ impl FileSnapshotStore {
         file: &dyn File,
         info: SnapshotInfo,
     ) -> Result<(), StorageError> {
+        // Otherwise a power loss could leave the name without the contents, after the WAL that the
+        // snapshot covers has been deleted.
         if !mutated!(SnapshotRenamedUnsynced) {
             file.sync_all().map_err(io_error)?;
         }
@@ -255,6 +257,7 @@ impl FileSnapshotStore {
 
     fn remove_damaged(&mut self) {
         for name in std::mem::take(&mut self.damaged) {
+            // If this fails, the next startup finds the file and tries again.
             _ = self.discard(&name);
         }
     }
@@ -325,6 +328,7 @@ impl FileSnapshotStore {
             .map_err(io_error)?;
 
         receiving.unsynced += bytes.len();
+        // One large sync at the end would stall the WAL's syncs behind the whole snapshot.
         if receiving.unsynced >= RECEIVED_SYNC_BYTES {
             receiving.unsynced = 0;
             receiving.file.sync_data().map_err(io_error)?;
@@ -333,6 +337,8 @@ impl FileSnapshotStore {
     }
 
     fn seal_file(&mut self, receiving: &Receiving) -> Result<Sealed, StorageError> {
+        // A chunk's checksum doesn't say which snapshot it belongs to. Only the id, which covers
+        // all of them, shows that the file is the one that was announced.
         if !Self::matches_id(receiving)? {
             guard!("snapshot-file-not-as-announced");
             self.discard(RECEIVING)?;
@@ -395,6 +401,8 @@ impl SnapshotStore for FileSnapshotStore {
         meta: &[u8],
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
+        // The disk may be full, so free the space now. If that fails too, the next `open` removes
+        // the file.
         self.write_file(index, term, meta, state).inspect_err(|_| {
             _ = self.discard(TAKING_FILE);
         })

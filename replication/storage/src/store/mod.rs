@@ -194,6 +194,7 @@ impl DiskStorage {
         group: GroupId,
         node: NodeId,
     ) -> Result<Option<(Identity, Stored, DiskWal)>, StorageError> {
+        // Nothing is written, so the seed is irrelevant.
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
         let open_copy = |manifest: &Path| Manifest::open_copy(files, manifest);
         let Some(mut store) = Self::open_with(path, group, node, &config, open_copy)? else {
@@ -256,6 +257,9 @@ impl DiskStorage {
                 "the store's manifest, which contains its identity, is missing".to_owned(),
             )
         };
+        // Taking a used store for an empty one would discard its vote and its entries. And `create`
+        // syncs the manifest's directory before the first segment, so no crash leaves a segment
+        // without it.
         if guard!("store-used-without-identity", !is_incomplete)
             || guard!("store-without-manifest", !has_manifest)
         {
@@ -303,6 +307,7 @@ impl DiskStorage {
         // A segment without the manifest's directory would count as corruption.
         files.sync_directory(path)?;
 
+        // An interrupted creation may have left a segment with another boot id and salt.
         for number in list_segments(files, path)? {
             remove_segment(files, path, number)?;
         }
@@ -323,6 +328,8 @@ impl DiskStorage {
             next: store.next_batch,
             summary: store.contents.summary(false),
         };
+        // This write creates the store, so it comes last. After a crash before it, `open` finds no
+        // identity and the node starts over.
         store.manifest.initialize(
             &store.identity,
             FIRST_SEGMENT,
@@ -375,8 +382,14 @@ impl DiskStorage {
             .open_segment(last, bookmarked, SegmentRole::Last)?
             .ok_or_else(missing)?;
         let mut end = self.replay_records(&header, &mut cursor, 0, &mut replay)?;
+        // The replay stops at the first batch that it can't read, which is either a torn write or
+        // damage. Only what follows can tell. Suppose that batch 8 is unreadable and batch 9 is
+        // intact. If 9 says that 8 was persisted, 8 is damaged and has to be repaired. If they were
+        // written for the same sync and nothing vouches for them, both are dropped.
         let remainder = scan_remainder(&mut cursor, header.salt, end)?;
-        // A header that had to be reconstructed has `first_batch` 0.
+        // Neither the header (a reconstructed one has `first_batch` 0) nor any batch is readable.
+        // That can't be a torn write, because the segment was persisted before it was listed, and
+        // it may have held a vote.
         if end <= SEGMENT_HEADER_LEN as u64 && remainder.batches_end == 0 && header.first_batch == 0
         {
             guard!("wal-last-segment-blank");
@@ -402,10 +415,13 @@ impl DiskStorage {
         // An unreadable page must not be mistaken for a torn write.
         cursor.check_readable_from(end)?;
         let mut tail = Cursor::open(self.files(), &self.path, last, end..u64::MAX)?;
+        // Old records in a recycled file are invalid too, but they have another salt. Only an
+        // invalid record with our salt is worth a warning.
         let has_record_header = tail.record_end(header.salt)? > end;
         let has_invalid_record =
             !tail.is_header_blank()? && tail.read_record_if(header.salt, |_| true)?.is_none();
         let mut unlisted = self.find_unlisted_segments(first, last_listed)?;
+        // Segments beyond a gap that a power loss has left are dropped with the rest of the WAL.
         unlisted.extend(last + 1..=last_listed);
 
         let Replayed {
@@ -415,6 +431,7 @@ impl DiskStorage {
         self.contents = contents;
         self.next_batch = next;
         self.current_segment_number = last;
+        // The replay has counted entries that a later truncation or compaction removed.
         self.forget_entries_from(self.log().last() + 1);
         self.index.publish(end, &self.contents.stored().log);
 
@@ -427,6 +444,8 @@ impl DiskStorage {
             _ if guard!("wal-torn-batch", has_invalid_record) => end + RECORD_HEADER_LEN as u64,
             _ => end,
         };
+        // Suppose that batch 8 is torn and batch 9 is intact. If we left 9 there and wrote a new
+        // batch 8 of the same length, the next startup would replay the old 9 after it.
         let has_dropped_batch = remainder.batches_end > self.next_batch;
         let leftover = if guard!("wal-whole-batch-behind-end", has_dropped_batch) || has_lost_cache
         {
@@ -465,6 +484,8 @@ impl DiskStorage {
                     boot_id: self.identity.boot_id,
                     salt: 0,
                 };
+                // The index finds a segment by its distance from the first, so it can't have a
+                // hole.
                 self.index.add_segment(header, 0);
                 SEGMENT_HEADER_LEN as u64
             }
@@ -485,6 +506,7 @@ impl DiskStorage {
         replay: &mut Replay,
     ) -> Option<Extent> {
         let mut bookmark = Bookmark::read(self.files(), &self.path, self.identity.boot_id)?;
+        // Compaction may have removed segments since the bookmark was written.
         bookmark
             .segments
             .retain(|segment| segment.extent.header.number >= *segments.start());
@@ -594,6 +616,7 @@ impl DiskStorage {
         loop {
             let next = replay.next_batch().max(header.first_batch);
             let record = match cursor.read_record_if(header.salt, |number| number == next)? {
+                // The batch was persisted, so this is damage rather than the end of the WAL.
                 None if next < safe => cursor.find_next_record(header.salt)?,
                 record => record,
             };
@@ -602,6 +625,8 @@ impl DiskStorage {
             let is_marker = record.number == SAFETY_MARKER;
             let position = record.sequence_position();
             let len = record.len() as u64;
+            // Neither a batch that we have already replayed nor a marker that only confirms what we
+            // have adds anything.
             if guard!("wal-record-out-of-order", position < next) || (is_marker && position == next)
             {
                 continue;
@@ -620,6 +645,7 @@ impl DiskStorage {
                     last = position - 1,
                     "WAL batches are missing or do not match their checksums"
                 );
+                // A reader can't scan across the lost batches to reach the ones after them.
                 self.index.force_next_seek_point();
             }
 
@@ -640,6 +666,7 @@ impl DiskStorage {
     fn evict_unwritten(&self) -> Result<(), StorageError> {
         let last = self.manifest.number(ManifestKey::Last)?;
         let first = match self.manifest.writer()? {
+            // A sync has failed, and it could have been that of any segment.
             Writer::LOST => self.manifest.number(ManifestKey::First)?,
             // The last process may have run with syncs.
             Writer::NONE if self.safety() == Safety::Written => last,
@@ -670,6 +697,8 @@ impl DiskStorage {
                  not vote, and will rejoin as a new member when it hears a leader"
             );
         }
+        // The last process may have left batches only in the page cache, and the manifest is about
+        // to say that they are on disk.
         if !self.is_always_synced() {
             self.sync_segments()?;
         }
@@ -691,6 +720,7 @@ impl DiskStorage {
         self.manifest.sync()?;
         self.note_manifest_is_current();
 
+        // Batches at the end may have been lost, so readers need a seek point for the next one.
         self.index.force_next_seek_point();
         if is_torn {
             tracing::warn!(
@@ -724,6 +754,8 @@ impl DiskStorage {
         // A power loss must not bring back the removed files either.
         self.files().sync_directory(&self.path)?;
 
+        // This must precede the first new batch. If the node acknowledged an unsynced batch while
+        // the manifest still had the clean mark, a power loss would go unnoticed.
         if !self.is_always_synced() {
             self.record_synced(match self.safety() {
                 Safety::Written => Writer::current(self.files())?,
@@ -947,6 +979,8 @@ impl DiskStorage {
     }
 
     fn write_marker(&mut self) -> Result<(), StorageError> {
+        // Either a record already says which batches are persisted, or the next batch has been
+        // appended where the marker would go.
         if self.wal_persisted_before == self.persisted_before
             || self.persisted_before != self.next_batch
         {
@@ -1006,6 +1040,8 @@ impl DiskStorage {
             &self.contents.summary(true),
         )?;
         segment.persist()?;
+        // Syncing a file doesn't sync its name. A power loss could otherwise leave a manifest that
+        // lists a missing last segment, and the node would have lost its vote.
         if self.safety() == Safety::Synced && !mutated!(SegmentNameUnsynced) {
             self.files().sync_directory(&self.path)?;
         }
@@ -1017,6 +1053,8 @@ impl DiskStorage {
     }
 
     fn roll_segment(&mut self) -> Result<(), StorageError> {
+        // Later syncs only cover the new segment, whose first batch will claim that all earlier
+        // ones are persisted.
         self.current_mut().persist()?;
         self.publish();
         self.adapt_to_free_space()?;
@@ -1087,6 +1125,7 @@ impl DiskStorage {
         let boot_id = self.identity.boot_id;
         let previous_write = self.bookmark_task.take();
         let write = move || {
+            // Both writes use the same temporary file.
             if let Some(previous_write) = previous_write {
                 _ = previous_write.join();
             }
@@ -1101,6 +1140,7 @@ impl DiskStorage {
     ///
     /// All batches must be persisted.
     fn remove_compacted(&mut self) -> Result<(), StorageError> {
+        // Report a failed removal even if there is nothing new to remove.
         if self.removal_task.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removal_task.take())?;
         }
@@ -1110,6 +1150,7 @@ impl DiskStorage {
         );
 
         let base = self.log().base().0;
+        // Only a prefix can go, because the manifest lists the segments as a range.
         let count = self
             .sealed
             .iter()
@@ -1124,6 +1165,8 @@ impl DiskStorage {
             .drain(..count)
             .map(|sealed| sealed.number)
             .collect();
+        // This must precede the removal. A reader whose file disappears reports damage unless the
+        // index has already dropped that segment.
         self.index.remove_segments(count);
         let remaining = self.segments();
         let first = *remaining.start();
@@ -1199,6 +1242,7 @@ impl DiskStorage {
         let config = self.config.clone();
         let directory = self.path.clone();
         let prepare = move || {
+            // On a nearly full disk, slower syncs are better than running out of space.
             let len = if space::can_preallocate(config.files(), &directory, len) {
                 len
             } else {
@@ -1218,6 +1262,7 @@ impl DiskStorage {
 
     /// Buffers `batch`, first starting a new segment or repeating the summary if necessary.
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
+        // Only whole segments can be deleted, so a damaged one must not receive any more entries.
         if batch.isolates_damage || self.current_mut().len() >= self.config.segment_bytes() {
             self.roll_segment()?;
         }
@@ -1234,9 +1279,14 @@ impl DiskStorage {
         self.next_batch += 1;
 
         self.apply(batch, offset);
+        // The bookmark is written after the next sync, and describes the WAL as of that sync. So it
+        // has to follow any later batch of the same group.
         if batch.follows_checkpoint || self.bookmark_due.is_some() {
             self.bookmark_due = Some(offset);
         }
+        // A group's only member continues after a power loss with whatever it has. Suppose that it
+        // adds a second member and then loses that entry: it would carry on alone, beside a member
+        // that has joined. So such a batch is synced under any policy.
         if batch.is_by_sole_member && (self.may_have_lost_writes || !self.is_always_synced()) {
             self.may_have_lost_writes = false;
             self.sync_to_disk(self.writer)?;
@@ -1251,6 +1301,8 @@ impl DiskStorage {
         self.contents.apply(batch);
         if self.contents.position().revision != revision {
             self.last_revision_end = end;
+            // Keep an earlier due offset, or a steady stream of revisions would postpone the
+            // summary forever.
             self.summary_due.get_or_insert(end + SUMMARY_DISTANCE);
         }
 
@@ -1265,6 +1317,8 @@ impl DiskStorage {
         if batch.records.is_empty() {
             return;
         }
+        // A repair rewrites entries in the middle of the log. The later ones are still valid, and
+        // their segments must stay.
         if !guard!("wal-repair-replaces-nothing", batch.is_repair) {
             self.forget_entries_from(batch.first);
         }
@@ -1402,6 +1456,8 @@ fn remove_segments(
 
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
+    // A huge batch can make a segment far larger than usual, and recycling it would keep that space
+    // forever.
     let is_reusable = size.is_ok_and(|size| size / 2 <= segment::file_len(config));
     if is_reusable && space::can_preallocate(files, path, config.segment_bytes()) {
         files.rename(&file, &spare_path(path)).map_err(io_error)
