@@ -105,10 +105,14 @@ impl StateDigests {
             let verdict = match (replies_vote, state_vote) {
                 (Vote::QuorumDisagrees, _) | (_, Vote::QuorumDisagrees) => Verdict::Diverged,
                 (Vote::QuorumAgrees, Vote::QuorumAgrees) => Verdict::Confirmed(*ours),
+                // During an upgrade, too few replicas may report a comparable state hash. Ours is
+                // left out, or a later replay would be checked against a hash that no quorum has
+                // confirmed.
                 (Vote::QuorumAgrees, Vote::Undecided) => Verdict::Confirmed(StateHash {
                     state: None,
                     ..*ours
                 }),
+                // Keep looking, because an older hash may have a verdict.
                 (Vote::Split, _) | (_, Vote::Split) => {
                     dispute = Some((ours.index, Verdict::Disputed));
                     continue;
@@ -146,6 +150,8 @@ impl StateDigests {
             return Vote::QuorumAgrees;
         }
 
+        // A single dissenter proves nothing, because it may be the one that has diverged. Only a
+        // quorum that agrees on another hash convicts us.
         let mut dissenting = members
             .voters()
             .filter_map(hash_of)

@@ -135,6 +135,8 @@ impl Frozen {
         result.unwrap_or_else(|panic| {
             Err(io::Error::other(format!("the service panicked: {panic}")))
         })?;
+        // Only the tables that `view` encoded were frozen. One that shows up now isn't among them,
+        // so the snapshot would refer to a table that it doesn't contain.
         if !late_tables.is_empty() {
             return Err(io::Error::other(
                 "tables were encoded after `view` returned; encode all of them inside `view`",
@@ -227,6 +229,7 @@ impl Head {
             1 => Some(hash),
             _ => return Err(damaged("the state hash flag is neither 0 nor 1")),
         };
+        // Going back would undo writes that reads on this replica have already shown.
         if applied < applied_min {
             guard!("snapshot-older-than-applied");
             return Err(RestoreError::Stale {
@@ -365,11 +368,14 @@ pub(super) fn read_service(
     let mut blocks = BlockReader::new(from);
     let restored = catch(|| scope::provide(tables, || service.restore_from(&mut blocks)));
     let restored = restored.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
+    // A failed read is the cause of whatever the service has reported, so it goes first.
     if let Some(error) = blocks.error {
         return Err(read_error(&error));
     }
     restored.map_err(RestoreError::Service)?;
 
+    // Unread bytes mean that `restore` and `view` disagree about the format, so the state can't be
+    // trusted even though the service reported success.
     let mut probe = [0];
     let unread = blocks
         .read(&mut probe)

@@ -242,8 +242,11 @@ impl Applier {
             executed.last = executed.last.max(read.number);
         }
 
+        // A panic may have left the service half modified, so nothing may read or change it until
+        // its state is replaced.
         if !self.health.is_healthy() && !matches!(work, Work::Reset) {
             self.assert_usable();
+            // A client retransmits, but a local read has a caller that needs a result.
             if let Work::LocalRead { id, .. } = work
                 && let Some(index) = self.halted()
             {
@@ -269,6 +272,8 @@ impl Applier {
             }
             Work::LocalRead { id, query } => self.read_locally(id, &query),
             Work::RetransmitReply { request } => {
+                // A cached reply could be answering any copy of the request, so it carries no
+                // congestion signals.
                 self.reply_writer.set_timing(None);
                 self.resend_reply(&request, send)
             }
@@ -347,6 +352,7 @@ impl Applier {
 
     fn compute_digest(&mut self) {
         let (digest, premature) = self.replicated.digest();
+        // Digests are frequent, so log only when such a row first appears.
         if let Some(row) = &premature
             && !self.has_premature_row
         {
@@ -499,12 +505,16 @@ impl Applier {
             );
         }
 
+        // A replayed entry is never answered: a sessionless client may have reused its RPC id
+        // since, and would take the old reply for that of its new request.
         let is_replier = entry.replier == self.me && !replayed;
         let growth_before = scope::growth();
         let _metered = self.meter.enter();
         if is_replier {
             self.reply_writer.set_timing(committed.timing());
         }
+        // A symmetric NAT shows each node a different port, and would drop our reply to the port
+        // that the leader saw. The session keeps the logged address, which is replicated state.
         let logged_address = entry.request.client;
         self.reply_writer
             .set_redirect(nat_address.map(|nat_address| NatRedirect {
@@ -512,6 +522,8 @@ impl Applier {
                 nat_address,
             }));
 
+        // Sessions expire before the entry takes effect, so that a request which comes too late is
+        // refused by every replica.
         let time = self.replicated.begin_entry(index, entry.time);
         let entry_context = EntryContext {
             index,
@@ -573,11 +585,17 @@ impl Applier {
             let operation = operations
                 .advance()
                 .expect("an entry ends with its last operation");
+            // Duplicates are detected here, from the log alone. Suppose that a write commits and
+            // its leader dies before the reply. The next leader may order the retransmission again,
+            // and every replica then finds that seq in the session.
             let effect = match self.replicated.admit(shared.session, &operation.entry) {
                 Admission::Execute if !operation.entry.is_refused() => {
                     self.execute_request(&mut shared, operation, &mut started, send)?
                 }
                 admission => {
+                    // The scheduler only starts a request that its session is certain to admit. The
+                    // write has already changed the state and may have been answered, so there is
+                    // no way back.
                     assert!(
                         started.is_none(),
                         "entry {} has started, but its session refuses it",
@@ -589,6 +607,8 @@ impl Applier {
 
             self.finish_operation(shared.is_replier, operation, effect, send);
             let should_pause = !should_continue(self, operation, effect);
+            // A `Member` is one operation of a bundle that was split for the scheduler. The others
+            // come as work items of their own.
             if operation.part.is_last || committed.entry.request.bundling == Bundling::Member {
                 return Ok(None);
             }
@@ -617,6 +637,8 @@ impl Applier {
                 .queue_events(operation.index, &mut self.counters, deliver);
         }
 
+        // Even if there was no reply, or a gateway would hold the request's credit until it times
+        // out.
         if is_replier && operation.entry.is_request() && !mutated!(FeedbackForgotten) {
             self.reply_writer.queue_feedback(&operation.entry.request);
         }
@@ -643,6 +665,8 @@ impl Applier {
         Committed { entry, body, .. }: &Committed,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
+        // Settings and ticks run the callbacks themselves, because they first have to switch the
+        // timeline or correct the clock that the callbacks see.
         if entry.kind == EntryKind::Settings {
             return self.change_settings(entry_context, body);
         }
@@ -704,12 +728,15 @@ impl Applier {
         let request = &operation.entry.request;
         let is_replier = shared.is_replier;
         match admission {
+            // The leader made these two decisions and logged them. Replicas can't decide for
+            // themselves, because their table sizes and their builds may differ.
             Admission::Execute if request.is_refused && request.is_over_quota => {
                 self.refuse_over_quota(shared, operation, send)
             }
             Admission::Execute if request.is_refused => {
                 self.refuse(shared, operation, refusal::CLASSIFY_PANICKED, send)
             }
+            // The only other reason to refuse an entry is a write under a read-only key.
             Admission::Execute => {
                 self.counters.writes_forbidden += 1;
                 let compatibility = request
@@ -731,6 +758,8 @@ impl Applier {
                 }
                 Effect::Duplicate
             }
+            // This may be a copy of a write that ran before the session ended, and nothing
+            // remembers that any more. So it must not be executed.
             Admission::Expired => {
                 if is_replier {
                     let reply = Response::empty(Some(index), Some(ReplyStatus::Expired));
@@ -739,6 +768,8 @@ impl Applier {
                 }
                 Effect::Expired
             }
+            // The session can't record this seq yet. DROP only says "not now", so the client tries
+            // again once the window has moved.
             Admission::AboveWindow => {
                 if is_replier {
                     self.reply_writer
@@ -746,6 +777,7 @@ impl Applier {
                 }
                 Effect::AboveWindow
             }
+            // The client has its reply or has abandoned the operation, so nobody is waiting.
             Admission::BelowWindow => Effect::BelowWindow,
         }
     }
@@ -792,6 +824,8 @@ impl Applier {
         send: &mut Transmit<'_>,
     ) -> Effect {
         let reply = self.reply_writer.cleared_reply();
+        // Suppose that a write was executed, its reply was lost, and the caller retries it in a new
+        // session after the tables have filled up. A refusal would say that it never ran.
         let is_repeat = self
             .replicated
             .repeat_reply(&operation.body, &shared.context, reply);
@@ -835,10 +869,13 @@ impl Applier {
             part,
             ..
         } = *operation;
+        // A read changes nothing, so only its replier executes it. The others have already done
+        // their part by updating the session.
         if entry.read_only && !*is_replier {
             return Ok(Effect::ReadElsewhere);
         }
 
+        // Services use this as a unique id, and the operations of a bundle share their log index.
         context.index = self.replicated.last_number() + 1;
         // If a worker ran the request, it was answered and counted when its job completed.
         let runs_here = started.is_none();
@@ -867,12 +904,15 @@ impl Applier {
             let has_begun = self.pipeline.is_ahead(self.replicated.last_number());
             let slow_reads = (!has_begun).then_some(&self.slow_reads);
             let copy = QueuedRead::Logged(index, ReadName::of(&entry.request));
+            // The node has told the client to take this read elsewhere, so it would run twice.
             if self.running_reads.is_withdrawn(copy)
                 && !has_begun
                 && !mutated!(WithdrawnReadExecuted)
             {
                 return Ok(Effect::ReadElsewhere);
             }
+            // If the read turns out to be slow, this lets the network thread answer a
+            // retransmission with IN_PROGRESS while we are inside the service.
             self.running_reads.enter(&entry.request);
             let offer = run_query(
                 service,
@@ -893,6 +933,8 @@ impl Applier {
         }
 
         reply_writer::finish_reply(reply, &mut self.counters);
+        // Cached replies are replicated state. Only one node has a read's reply, so caching it
+        // would make that node diverge.
         if !entry.read_only || mutated!(ReadChangesState) {
             self.replicated.record_reply(*session, operation, reply);
         }
@@ -928,6 +970,7 @@ impl Applier {
         }
 
         if is_replier && let Some(nonce) = entry.request.session {
+            // The reply carries the new id, and echoes the nonce by which the client recognizes it.
             let request = RequestHead {
                 session: Some(Session { client, ..nonce }),
                 ..entry.request
@@ -988,6 +1031,7 @@ impl Applier {
                 continue;
             }
 
+            // Seq 0 marks an update, whose number takes the place of `first_unacked`.
             let session = Some(Session {
                 client: update.client,
                 seq: 0,
@@ -1064,6 +1108,7 @@ impl Applier {
     /// log entry. It gets no reply, so the client retransmits it to all nodes.
     fn answer_read(&mut self, read: &DirectRead, send: &mut Transmit<'_>) -> Effect {
         let DirectRead { request, body, .. } = read;
+        // The node has told the client to take this read elsewhere, so it would run twice.
         if self
             .running_reads
             .is_withdrawn(QueuedRead::Direct(read.number))
@@ -1074,6 +1119,8 @@ impl Applier {
         if !self.sessions().may_read_directly(request) {
             return self.resend_reply(request, send);
         }
+        // By the leader's clock a session has expired, but only an entry can end it. The read could
+        // otherwise show a lock as held after its lease has run out.
         if guard!(
             "read-before-due-expiry",
             read.misses_deadline(self.replicated.next_expiry())
@@ -1105,10 +1152,13 @@ impl Applier {
             let effect = self.add_slow_read(offer, Reader::Client(read.clone()), (index, &context));
             return self.count_effect(effect);
         }
+        // Only executing the read shows whether its reply depends on the time.
         if guard!("read-with-stale-time", read.has_stale_reply(expiry)) {
             return self.postpone(read.clone());
         }
 
+        // A refusal promises that no copy will ever be executed, which only a cached refusal can
+        // guarantee. Without an entry we stay silent, and the client retries through the log.
         if !reply.needs_log_entry() || read.has_entry() {
             reply_writer::finish_reply(reply, &mut self.counters);
             self.calls.count(body, request.key, true, reply);
@@ -1233,6 +1283,7 @@ impl Applier {
     /// Takes a waiting read that may get a view now, for a driver that doesn't call
     /// [`step`](Self::step). It must be passed to [`handle`](Self::handle) before any other work.
     pub fn take_waiting_read(&mut self) -> Option<Work> {
+        // In the middle of a bundle, or while workers are ahead, the state matches no log index.
         if self.has_read_to_retry() && self.is_at_index() {
             self.slow_reads.take_retry()
         } else {
@@ -1298,9 +1349,12 @@ impl Applier {
         };
         let reply = match &lookup {
             Lookup::Executed(remembered) => {
+                // Not `applied`: the write may belong to the bundle that we have paused in, and the
+                // client's position must cover it.
                 Response::for_duplicate(remembered, self.last_begun(), &mut self.counters)
             }
-            // An id above the applied index belongs to a session that isn't open yet.
+            // A session's id is the index that opened it, so an id above the applied index only
+            // means that we lag. Answering EXPIRED would make the client drop a live session.
             Lookup::NoSession if (1..=self.applied()).contains(&session.client) => {
                 Response::empty(None, Some(ReplyStatus::Expired))
             }
@@ -1401,6 +1455,7 @@ impl Applier {
             nat_address,
             started,
         } = self.scheduler.pop();
+        // Work that has started has yielded its ticket already, and each is yielded only once.
         let step = if started.is_some() {
             Step::Retired
         } else {
@@ -1473,6 +1528,8 @@ impl Applier {
     /// calls panic.
     pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
         let (tables, version) = frozen::read_tables(from, &self.table_destination)?;
+        // The tables on disk belong to the state that is being replaced, so the next checkpoint
+        // must not build on them.
         if let Some(store) = self.store() {
             store.detach();
         }
@@ -1499,13 +1556,16 @@ impl Applier {
         (version, from): (u16, &mut dyn Read),
     ) -> Result<(), RestoreError> {
         self.assert_usable();
+        // This comes before the replicated state is modified, so that a stale or incompatible
+        // snapshot doesn't destroy it.
         let head = Head::read((version, from), self.applied(), |service| {
             self.replicated.check_compatible(service)
         })?;
 
         self.drop_waiting_reads(Unavailable::Restoring);
         let recount_tables = stream::recounter(&tables, &self.table_destination);
-        // Count restored tables as growth, or the node wouldn't checkpoint them.
+        // The node only takes a checkpoint once the tables have grown, so restored ones have to
+        // count as growth.
         if !tables.is_empty() {
             self.table_growth += 1;
         }
@@ -1520,6 +1580,8 @@ impl Applier {
         self.health.record_restore(restored.is_ok());
         self.calls
             .follow_version(self.replicated.service(), self.replicated.applied());
+        // The snapshot may cover a settings entry that we never executed. With an old `reply_max`,
+        // we would cache other replies than our peers and diverge.
         if !mutated!(RestoredSettingsIgnored) {
             self.reply_writer.apply_settings(self.replicated.settings());
         }

@@ -64,6 +64,8 @@ impl Numbering {
         previous: Timeline,
         next: Timeline,
     ) {
+        // Most settings entries stay in their timeline. Keep our own start, which is counted in
+        // operations.
         if next.first_index_and_token() == previous.first_index_and_token() {
             self.timeline = next.with_first_index_and_token(self.timeline.first_index_and_token());
             return;

@@ -73,6 +73,8 @@ impl Pipeline {
         let next_expiry = replicated.next_expiry();
         let mut time = replicated.sessions().time();
         let mut begun_sessions: Vec<Session> = Vec::new();
+        // Other work, such as a direct read or a snapshot, has to see the state of its place in the
+        // queue, so nothing after it may begin.
         let entries = upcoming.map_while(|work| match work {
             Work::Apply(entry) => Some(entry),
             _ => None,
@@ -97,6 +99,8 @@ impl Pipeline {
             }
 
             if let Some(session) = entry.request.session {
+                // The session table doesn't know about begun requests yet. If a write and its
+                // retransmission are both queued, it would admit both.
                 let is_excluded = begun_sessions
                     .iter()
                     .any(|earlier| excludes(earlier, &session))

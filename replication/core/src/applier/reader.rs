@@ -84,6 +84,8 @@ impl Reader {
             Self::Client(read) if read.has_stale_reply(result.expiry) => {
                 Finished::Postponed(Box::new(read))
             }
+            // Only a cached refusal is final, so stay silent and let the client retry through the
+            // log.
             Self::Client(read) if reply.needs_log_entry() && !read.has_entry() => Finished::Done,
             Self::Client(read) => {
                 reply_writer::finish_reply(reply, counters);

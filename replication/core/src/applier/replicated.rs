@@ -375,6 +375,8 @@ impl Replicated {
         entry_context: EntryContext,
         client: u64,
     ) -> Result<(), Panic> {
+        // The service never sees an anonymous session, and sees an incompatible one only once an
+        // upgrade makes it compatible.
         if self.sessions.is_hidden(client) {
             return Ok(());
         }
@@ -398,6 +400,8 @@ impl Replicated {
             .change_version(previous, &self.settings.service);
         for client in newly_compatible {
             self.notify_session_opened(entry_context, client)?;
+            // One settings entry can announce many sessions, so unlike the callback of an entry
+            // that opens one, they can't all use the entry's token.
             self.numbering.consume_token();
         }
         Ok(())
@@ -503,6 +507,8 @@ impl Replicated {
             self.replies_hash = self.replies_hash.wrapping_add(initial_hash);
         }
 
+        // The limits come from the log rather than from this node's configuration, because all
+        // replicas have to evict the same sessions at the same entry.
         if !mutated!(SettingsOfConfig) {
             self.sessions.set_limits(settings.sessions);
         }
@@ -588,6 +594,7 @@ impl Replicated {
                 guard!("request-of-ended-session");
                 Admission::Expired
             }
+            // Without a session there is nothing to recognize a duplicate by.
             (None, _) => Admission::Execute,
         }
     }
@@ -663,6 +670,8 @@ impl Replicated {
             _ => None,
         };
 
+        // A wrong reply may leave the cache before replicas next compare their state, so its hash
+        // is added to a sum that never forgets it.
         let hash = cached_hash.unwrap_or_else(|| uncached_hash(index, body));
         self.replies_hash = self.replies_hash.wrapping_add(hash);
     }
@@ -681,8 +690,7 @@ impl Replicated {
         mut deliver: Option<&mut Deliver<'_>>,
     ) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
-            // The service never learns that a hidden session has closed, so don't queue events for
-            // it.
+            // The end of a hidden session isn't reported, so its events would stay forever.
             let receiver = match self.sessions.owner(client) {
                 Some(receiver) if !self.sessions.is_hidden(client) => receiver,
                 _ => {
@@ -692,6 +700,7 @@ impl Replicated {
             };
 
             let body = if body.len() > self.settings.reply_max {
+                // The event still takes a number, so that the client learns that it has missed one.
                 counters.messages_too_long += 1;
                 None
             } else if guard!(
@@ -750,6 +759,8 @@ impl Replicated {
         let Some(receiver) = self.sessions.owner(client) else {
             return;
         };
+        // Anyone can guess a session id, and forged SACKs would use up that client's window and
+        // retransmission budget.
         if receiver.key() != key {
             return;
         }
@@ -850,6 +861,8 @@ impl Replicated {
         head: Head,
         from: (Vec<ByteTable>, &mut dyn Read),
     ) -> Result<(), RestoreError> {
+        // The snapshot is in the layout of its active version, which may be older than this build,
+        // so the service has to know that version before it decodes anything.
         catch(|| {
             self.service
                 .set_active_version(&head.sections.settings.service)

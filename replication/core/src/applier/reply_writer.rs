@@ -201,6 +201,7 @@ impl ReplyWriter {
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
         self.header_fields.timing = timing;
+        // The next reply belongs to another request, so it needs a header of its own.
         self.responses.can_reuse_header = false;
     }
 
@@ -209,6 +210,7 @@ impl ReplyWriter {
     }
 
     pub(super) fn raise_epoch(&mut self, epoch: u64) {
+        // A replay passes through old memberships, which must not lower it again.
         self.header_fields.epoch = self.header_fields.epoch.max(epoch);
     }
 

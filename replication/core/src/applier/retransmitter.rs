@@ -84,6 +84,8 @@ impl Budget {
     }
 
     fn try_spend(&mut self, cost: usize) -> bool {
+        // Allow an overdraft, or a large event would have to wait until its whole cost had
+        // accumulated.
         if self.bytes > 0.0 {
             self.bytes -= cost as f64;
             return true;
@@ -279,6 +281,8 @@ impl Retransmitter {
             // An event past the end of a truncated SACK is neither lost nor received. If it is
             // missing, a later SACK will say so.
             if sack.is_missing(flight.number) {
+                // The client echoes a label as soon as the round's first packet arrives, so the
+                // rest may be on its way. Only a later round's label proves a loss.
                 if flight.round == self.acked_round {
                     still_arriving.push(flight);
                     continue;

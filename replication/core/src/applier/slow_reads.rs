@@ -195,6 +195,7 @@ impl SlowReads {
                 (None, None)
             }
             unusable => {
+                // Dropping a view runs the service's destructors, which may panic.
                 _ = catch(|| drop(unusable));
                 self.wait(reader, counters);
                 return false;
@@ -272,6 +273,8 @@ impl SlowReads {
     ) -> Finished {
         let request = self.running.remove(&read.number).flatten();
         self.publish();
+        // The view that was just freed may be what any of the waiting reads needs. Each gets one
+        // retry, so that those that still can't have a view don't spin.
         self.retries = self.waiting.len();
 
         let Some(reader) = read.reader else {

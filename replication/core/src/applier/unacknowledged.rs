@@ -244,6 +244,8 @@ impl Unacknowledged {
         let queue = self.queues.get(&client)?;
         // Dropped events no longer count in `bytes`, but may still occupy the client's buffer.
         let has_dropped = queue.first_retained() != queue.acknowledged + 1;
+        // A single event is sent whatever its size, because the client always accepts the one that
+        // its application is waiting for.
         let has_space = !has_dropped && (queue.bytes <= INBOX_BYTES || queue.retained.len() == 1);
         if !has_space {
             return None;
@@ -257,6 +259,7 @@ impl Unacknowledged {
         let Some(queue) = self.queues.get_mut(&client) else {
             return;
         };
+        // The number comes from the client, which must not acknowledge events that don't exist yet.
         let number = number.min(queue.next_number - 1);
         if number <= queue.acknowledged {
             return;
@@ -370,9 +373,12 @@ impl Unacknowledged {
             };
 
             queue.probe.due = now + queue.probe.interval;
+            // The client may be dead, and its session can last for minutes.
             queue.probe.interval = (queue.probe.interval * 2).min(PROBE_INTERVAL_MAX);
             self.probes.due.insert(queue.probe.scheduled_for(client));
 
+            // A probe counts as a round, so its echo shows that earlier retransmissions which are
+            // still missing were lost.
             let label = queue
                 .retransmitter
                 .as_mut()

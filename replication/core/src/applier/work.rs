@@ -126,6 +126,7 @@ impl Committed {
             (Bundling::Single, 1)
         };
         let mut items = valid_items.unwrap_or(Items::new(&[], 0));
+        // A bundle that was paused resumes after the operations that it has executed.
         items.by_ref().take(position.into()).for_each(drop);
 
         let entry = Entry {

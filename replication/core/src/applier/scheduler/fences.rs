@@ -40,6 +40,8 @@ impl Fences {
             .unwrap_or(0)
             .max(session.seq)
             .max(session.first_unacked);
+        // Clients may share a bucket. That only raises the bound, which costs a search but never
+        // hides a fence.
         self.buckets[session.client as usize % BUCKETS] = Bucket {
             newest_number: number,
             highest_seq,
@@ -70,6 +72,7 @@ impl Fences {
     /// An upper bound on the seqs of `client` that may be excluded, or `None` if none are.
     fn highest_seq(&self, client: u64) -> Option<u64> {
         let bucket = self.buckets[client as usize % BUCKETS];
+        // Buckets are never cleared. This one is outdated, because all its entries have retired.
         if self.entries.front()?.number > bucket.newest_number {
             return None;
         }

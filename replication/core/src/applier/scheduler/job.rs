@@ -141,6 +141,7 @@ impl Job {
         }
 
         reply_writer::finish_reply(&mut self.reply, counters);
+        // The applier halts when this write retires, and its client must get no reply.
         if self.has_panicked() {
             return Finished::Done;
         }

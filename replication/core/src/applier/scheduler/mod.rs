@@ -282,9 +282,11 @@ impl Scheduler {
         work: &Work,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> Route {
+        // Neither touches the state, so they needn't wait for the window to drain.
         if matches!(work, Work::ReplyAt(..) | Work::Pull { .. }) {
             return Route::Now;
         }
+        // Each operation has its own partitions and cost.
         if is_bundle(work) {
             return Route::Split;
         }
@@ -333,6 +335,8 @@ impl Scheduler {
         (work, Plan { claim, cost }): (Work, Plan),
         nat_address: Option<Address>,
     ) -> Ticket {
+        // Sessions only change when an entry retires. If a write and its retransmission are both in
+        // the window, the table would admit both, so the second has to wait until it is the oldest.
         let may_overtake = Request::from_work(&work, self.me).is_some_and(|request| {
             request
                 .head
@@ -370,6 +374,8 @@ impl Scheduler {
 
         match (entry.kind, entry.request.session) {
             (EntryKind::Request, Some(session)) => self.fences.push(self.last_number, session),
+            // This session isn't in the table until its entry retires, but it could expire before a
+            // later entry in the window.
             (EntryKind::SessionOpen, nonce) => {
                 let requested = SessionTerms::of(nonce).expiry;
                 let limit = sessions.limits().session_expiry;
@@ -420,6 +426,8 @@ impl Scheduler {
             _ => return None,
         };
 
+        // The end of a session runs a callback before the entry, for example to release a lock. A
+        // request that started early would miss its effects and get the wrong token.
         let may_expire = guard!(
             "job-overtakes-expiry",
             self.last_entry.time.max(committed.entry.time) >= next_expiry
@@ -432,6 +440,8 @@ impl Scheduler {
         match committed.entry.kind {
             EntryKind::Request => return self.plan_request(applier.service(), work),
             EntryKind::TermStart => {}
+            // A job captures the epoch, the version and the limits when it starts, so no later job
+            // may start before these have changed them.
             EntryKind::Membership | EntryKind::Settings => return None,
             // The new session might evict any other.
             EntryKind::SessionOpen
@@ -548,6 +558,7 @@ impl Scheduler {
         let mut earlier_claims = self.blocked_prefix.claims;
         let mut found = false;
         for slot in self.window.range(position..) {
+            // At the front, no earlier entry is left that could exclude a fenced request.
             let is_waiting = matches!(slot.state, State::Waiting)
                 || (position == 0 && matches!(slot.state, State::InOrder));
             found = is_waiting
@@ -559,6 +570,8 @@ impl Scheduler {
             if found {
                 break;
             }
+            // Slots that haven't started count too. If entry 1 is writing A, and entry 2 waits to
+            // write A and B, then entry 3 must not read B although no job holds it.
             earlier_claims.add(slot.claim);
             position += 1;
         }
@@ -625,6 +638,8 @@ impl Scheduler {
         }
 
         let slot = &mut self.window[position];
+        // A write that has panicked keeps its claim, so that no later reply depends on its
+        // half-finished changes.
         if !job.has_panicked() {
             slot.claim = Claim::default();
         }
@@ -642,6 +657,7 @@ impl Scheduler {
         }
     }
 
+    /// Long requests always use a worker, and medium ones unless long ones occupy them all.
     fn should_use_worker(&self, slot: &Slot) -> bool {
         slot.cost >= LONG_COST
             || (slot.cost >= self.worker_cost_min && self.running_long_jobs < self.workers)
@@ -699,6 +715,7 @@ impl Scheduler {
         let is_for_worker = self.should_use_worker(&self.window[position]);
         let ticket = self.first_ticket + position as u64;
         let slot = &mut self.window[position];
+        // The node has told the client to take this read elsewhere, so it would run twice.
         if applier.running_reads.will_skip(&slot.work) {
             slot.state = State::Read;
             slot.claim = Claim::default();
@@ -727,6 +744,8 @@ impl Scheduler {
             applier
                 .slow_reads
                 .add((offer, reader), (index, &context), header, applier.counters);
+            // The read no longer needs its partitions: it has a view, or will be retried at a later
+            // index. Writes can go ahead however long it takes.
             slot.state = State::Read;
             slot.claim = Claim::default();
             return NextAction::Return(Step::Executed(ticket, Duration::ZERO));
