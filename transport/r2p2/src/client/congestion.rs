@@ -340,16 +340,20 @@ impl Congestion {
         if node_queue.is_some() || (network_queue.is_some() && !was_retransmitted) {
             self.last_overload_at = Some(now);
         }
+        // A request for a session has no claim, so it can't grow the window. But its mark can
+        // shrink it, which warns a new client before it sends its first 32 operations.
         if claim.is_some() || node_queue.is_some() {
             let message = for_all_operations(self.node_window_sample(sent));
             self.node_window.acknowledged(now, message, node_queue);
         }
 
         let Some(claim) = claim else { return };
+        // Karn's algorithm: we can't tell which copy was answered.
         if !was_retransmitted {
             self.latest_rtt = arrived.since(sent + claim.pacing);
         }
         self.pacing_rtt = self.latest_rtt;
+        // The rest of a long reply is pulled, and is charged to the window then.
         let unpulled_len = len.min(usize::from(UNASKED_PACKETS) * FULL_PACKET_BYTES);
         self.mean_reply_len = (7 * self.mean_reply_len + unpulled_len) / 8;
 
@@ -499,6 +503,8 @@ impl Congestion {
         self.last_loss_at = Some(now);
         self.network_window
             .lost(now, self.network_window_sample(claim, sent));
+        // If other operations were answered meanwhile, the nodes are keeping up, and this was only
+        // a lost packet.
         if is_silent {
             self.node_window.lost(now, self.node_window_sample(sent));
         }
@@ -535,6 +541,7 @@ impl Congestion {
         let nodes_pause = self
             .node_window
             .pause(operations * OPERATION_COST, self.pacing_rtt);
+        // The operations of a bundle share one header.
         let bytes = claim.bytes + (operations - 1) * claim.bytes.saturating_sub(REQUEST_OVERHEAD);
         let network_pause = self
             .network_window
@@ -547,6 +554,7 @@ impl Congestion {
         // Scale by 0.5 to 1.5, so that clients that were marked together don't resume together.
         let jitter = rng.random_range(512..1536);
         for (resume, length) in self.resume_at.iter_mut().zip([Length::Short, Length::Long]) {
+            // Each length has the network window to itself, but all share the node window.
             let pause = if length == claim.length {
                 nodes_pause.max(network_pause)
             } else {

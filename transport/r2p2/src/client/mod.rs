@@ -157,6 +157,8 @@ impl Client {
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
+        // Completions count too, or a caller that never polls them would make that queue grow
+        // without bound.
         if self.held.len() >= self.cx.config.held_max
             || self.cx.output.is_completion_queue_full(&self.cx.config)
         {
@@ -168,6 +170,7 @@ impl Client {
 
         let length = Length::of(body.len(), &self.cx.config);
         let mut is_admitted = false;
+        // If operations are already held, `send_held` decides whose turn it is.
         if self.held.len() == 0 && self.prepare_to_send(now) {
             is_admitted = self
                 .sender
@@ -247,6 +250,8 @@ impl Client {
         let Some(OperationRef { id, position }) = requests.find_by_ticket(ticket) else {
             return false;
         };
+        // Session updates and requests for a session have tickets too, but aren't the caller's to
+        // cancel.
         if !requests.find(id).is_some_and(has_completion) {
             return false;
         }
@@ -287,6 +292,8 @@ impl Client {
             return;
         }
 
+        // A session id is a log index, so the new cluster may have given ours to another client. It
+        // also can't tell whether the old one executed an operation, so none is retransmitted.
         if before != 0 && !mutated!(SessionCarriedOver) {
             guard!("client-session-of-replaced-cluster");
             tracing::debug!(
@@ -304,6 +311,7 @@ impl Client {
             );
             self.sessions.forget_all();
             self.sender.routing_mut().forget_leader();
+            // The new cluster's epochs may be lower, and would never count as news.
             self.receiver.forget_epoch();
         }
 
@@ -342,6 +350,8 @@ impl Client {
     pub fn end_key_change(&mut self, owns_session: bool) {
         self.is_changing_key = false;
         self.receiver.set_key_refusal(None);
+        // The servers only find a session under the key that owns it, so every request in it would
+        // be answered with EXPIRED.
         if !owns_session && !mutated!(SessionOutlivesKey) {
             guard!("client-session-of-replaced-key", self.session().is_some());
             self.abandon_session();
@@ -731,6 +741,8 @@ impl Client {
             .and_then(|client| self.sessions.table.get(client));
         match session {
             Some(session) if !session.is_idle(now, &self.cx.config) => {
+                // One unanswered operation pins the window, however many later ones complete. The
+                // servers would answer a seq beyond it with a DROP.
                 session.has_space(self.cx.config.seq_window)
             }
             _ => {
@@ -846,12 +858,16 @@ impl Client {
                 }
                 return;
             }
+            // The servers may have expired the session. An operation sent in it would then fail
+            // with an unknown outcome, whereas replacing it now only costs a round trip.
             Current::Open(client) => {
                 self.cx.counters.sessions_idle += 1;
                 self.sessions.discard(client);
             }
         }
 
+        // The caller wouldn't notice a new session, and would go on relying on the locks of the old
+        // one.
         if self.cx.config.acts_for == ActsFor::OneCaller && self.receiver.has_opened_session() {
             return;
         }
@@ -927,6 +943,7 @@ impl Client {
 
         // The close must not overtake operations that were submitted before it.
         self.sender.flush_bundles(now, &self.sessions, &mut self.cx);
+        // Only one update may be in flight, and the close acknowledges events just as well.
         if let Some(id) = self.sessions.updates.in_flight() {
             self.sender
                 .complete_request(id, &Outcome::Unknown, &mut self.sessions, &mut self.cx);

@@ -64,6 +64,8 @@ impl Receiver {
             payload,
         } = datagram;
         let extensions = &header.extensions;
+        // After a restore, a late reply from the old cluster can have the same session id and seq
+        // as an operation in the new one.
         let is_own_cluster = extensions.session.is_none() || cx.is_own_cluster(extensions);
 
         if extensions.bundle.is_some() {
@@ -272,6 +274,8 @@ impl Receiver {
             .extensions
             .session
             .map_or(0, |session| session.client);
+        // The session's lifetime counts from the first transmission, because any of the copies may
+        // be the one that opened it.
         if response.extensions.status.is_some() || !sessions.open(client, request.first_sent()) {
             cx.counters.responses_mismatched += 1;
             return;
@@ -297,6 +301,7 @@ impl Receiver {
     ) -> Option<Role> {
         self.update_epoch(response);
         let role = sender.apply_signals(id, response, cx)?;
+        // An admin reply may come from any node, and says nothing about our session.
         if !role.is_admin() {
             self.key_refusal = None;
             sessions.updates.on_reply();
@@ -319,6 +324,7 @@ impl Receiver {
 
     #[inline]
     fn update_newest_entry(&mut self, cluster: u64, index: u64) {
+        // Indexes of different clusters aren't comparable, and a restored cluster's may be lower.
         if index > self.newest_entry.index || cluster != self.newest_entry.cluster {
             self.newest_entry = NewestEntry { cluster, index };
         }
@@ -345,6 +351,8 @@ impl Receiver {
             return;
         };
         let role = request.role();
+        // We can't tell which copy the servers ordered. A lease is only safe if we assume the
+        // earliest.
         let sent = request.first_sent();
         let was_direct = request.was_direct();
         // Without a session, this field echoes the nonce instead.
@@ -359,6 +367,8 @@ impl Receiver {
         sender.complete_operations(id, entry_index, Some(from), sessions, cx, |request| {
             let (position, status, body) = next(request)?;
             has_expired |= status == Some(ReplyStatus::Expired);
+            // These two are sent without a log entry, so they neither renew the session nor fence
+            // anything.
             if !matches!(status, Some(ReplyStatus::TooLarge | ReplyStatus::NotLeader)) {
                 ordered_seq = Some(request.operations()[position].seq);
             }
@@ -397,13 +407,15 @@ impl Receiver {
                 if let Some(index) = entry_index {
                     self.update_newest_entry(cx.cluster, index);
                 }
-                // A direct read has no log entry, and its reply may arrive even after a resend to
-                // the group.
+                // A direct read has no log entry, so it renews and fences nothing. That holds even
+                // after a resend to the group, because this reply may still be to the direct copy.
                 if let Some(seq) = ordered_seq
                     && !guard!("client-direct-read-not-ordered", was_direct)
                 {
                     sessions.table.on_ordered(client, seq, sent);
                 }
+                // Operations of an earlier session can still be in flight, and their EXPIRED says
+                // nothing about the current one.
                 if has_expired
                     && !guard!(
                         "client-expiry-of-earlier-session",

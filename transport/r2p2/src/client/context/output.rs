@@ -113,6 +113,7 @@ impl Output {
             && first.key().due_at <= now
         {
             let (key, transmit) = first.remove_entry();
+            // The request may have been answered or abandoned while its packets were waiting.
             if is_outstanding(key.request) {
                 self.transmits.push_back(transmit);
             }

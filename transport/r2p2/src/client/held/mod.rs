@@ -160,6 +160,8 @@ impl Held {
                 } else if may_shed && congestion.has_abandoned_since(since) {
                     NotExecuted::NeverSent
                 } else {
+                    // This looks like an outage, such as a failover. The cluster may be back in
+                    // time, so the operation waits for its deadline.
                     self.queues.iter_mut().for_each(|it| it.postpone(ticket));
                     continue;
                 };

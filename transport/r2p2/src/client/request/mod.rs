@@ -270,6 +270,7 @@ impl Request {
         let Role::Session { client, seq } = role else {
             return false;
         };
+        // An item stores its seq as a 16-bit offset from the first.
         client == own_client && seq - first_seq <= u16::MAX.into()
     }
 
@@ -297,6 +298,7 @@ impl Request {
     #[inline]
     pub(crate) fn finish_removal(&mut self, removed: usize) -> Option<Claim> {
         if let Some(first) = self.operations.front() {
+            // A bundle's header has to name its first operation, which may have just changed.
             self.role = self.role.starting_at(first);
             self.transmissions.retries.on_shrunk();
         }
@@ -317,6 +319,7 @@ impl Request {
         );
         detached.operations.extend(self.take_operation(position));
         detached.claim = self.finish_removal(1);
+        // The operation has been in every copy of the bundle, so it keeps their timer and history.
         detached.transmissions = self.transmissions;
         detached
     }
@@ -455,6 +458,8 @@ impl Request {
         let retry = sent
             .retries
             .begin(sent.timeouts, is_worth_asking, sent.path == Path::Full);
+        // The next copy goes to the same single node, so these timeouts say nothing about the path
+        // to the group.
         if retry.is_question() && matches!(sent.path, Path::Reader(_)) {
             sent.reader_timeouts = sent.timeouts;
         }
@@ -513,6 +518,8 @@ impl Request {
     pub(crate) fn rtt_sample(&self, now: Instant) -> Option<Duration> {
         let is_unambiguous = self.transmissions.attempts == 1
             || (self.upload.is_some() && self.transmissions.timeouts == 0);
+        // The leader collects updates before it orders them, and admin requests go to any node, so
+        // neither shows how long an operation takes.
         if !is_unambiguous
             || self.transmissions.is_backing_off
             || self.role.is_admin()
@@ -620,6 +627,8 @@ impl Request {
                 .digest
                 .get_or_insert_with(|| digest(&DigestKey::default(), operation_id, body));
             head.extensions.digest = Some(*digest);
+            // A handshake would direct the remaining packets to one server, but every replica needs
+            // them.
             head.extensions.no_handshake = true;
 
             match &mut self.upload {
@@ -709,6 +718,7 @@ impl Request {
         }
         self.transmissions.retransmit_timeout = rtt.doubled(self.transmissions.retransmit_timeout);
         self.transmissions.timeouts = self.transmissions.timeouts.saturating_add(1);
+        // The presumed leader may be dead, and only the group reaches its successor.
         self.transmissions.needs_group = true;
     }
 
@@ -742,6 +752,7 @@ impl Request {
         // Use nanoseconds, because dividing a `Duration` is several times slower.
         let wait = wait.as_nanos();
         let jitter = wait / 4 * u128::from(rng.random_range(0..1024_u32)) / 1024;
+        // Without a session, the servers would execute a retransmission a second time.
         if !matches!(self.role, Role::Plain { .. }) {
             let at = u128::from(now.as_nanos()) + wait + jitter;
             self.transmissions.retry_at =

@@ -56,10 +56,14 @@ impl Retries {
             self.ask_until = self.ask_until.min(timeouts - 1);
         }
 
+        // Replies to reads aren't cached, so each copy that starts is executed in full. We
+        // therefore ask first, or one slow report would soon occupy every replica.
         let retry = match timeouts.saturating_sub(self.ask_until) {
+            // The leader would take a bundle that has shrunk for a new request, and order it again.
             0 if is_logged && self.has_shrunk => Retry::NoNode,
             0 => Retry::SameNode,
             1 => Retry::LeadersChoice,
+            // The leader may not be hearing us.
             _ => Retry::AnyNode,
         };
         if !retry.is_question() {

@@ -151,6 +151,8 @@ impl Upload {
         if is_partly_received {
             self.last_partial_report = self.last_partial_report.max(acked_at);
             for (packet, sent) in (0..).zip(&mut self.packets) {
+                // A packet that we have resent since may still be on its way. Without this check,
+                // it would be resent once for each server that reports it.
                 let is_lost = sent.sent_at <= acked_at && missing.contains(&packet);
                 if is_lost && self.lost_packets.insert(packet) {
                     sent.is_repair = true;
@@ -164,6 +166,8 @@ impl Upload {
                 (Phase::Pausing, NextStep::Round)
             }
             Phase::InRound if is_after_round => (Phase::Pausing, NextStep::Round),
+            // No server has reported a part of the request. Either all of it was lost, or it is
+            // complete and the reply is on its way.
             Phase::Sent if is_after_round && acked_at > self.last_partial_report => {
                 (Phase::Forgotten, NextStep::AwaitReply)
             }

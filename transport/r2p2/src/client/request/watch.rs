@@ -73,6 +73,8 @@ impl Watch {
         notice: Notice,
         attempts: u32,
     ) -> bool {
+        // A second node is executing the read too, so don't hedge it to a third. This comes before
+        // the check for news, because both nodes answer the same poll.
         if let Some(execution) = &mut self.execution
             && execution.node != from
             && let Notice::Poll(number) = notice

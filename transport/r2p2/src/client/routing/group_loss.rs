@@ -33,6 +33,8 @@ impl GroupLoss {
         if !after_unicast {
             self.next_run_len = RUN_LEN_MIN;
         } else if self.run_remaining == 0 {
+            // Only between runs. Operations that time out together would otherwise each double the
+            // length.
             self.run_remaining = self.next_run_len;
             self.next_run_len = (self.next_run_len * 2).min(RUN_LEN_MAX);
         }

@@ -105,6 +105,8 @@ impl Routing {
             (None, None) => (Target::Group, Path::Full),
         };
 
+        // While a gateway seems to be down, bypass it from the start instead of letting every
+        // operation time out first.
         let to_each = target == Target::Group
             && is_first
             && config.unicast_after < u32::MAX
@@ -198,6 +200,7 @@ impl Routing {
         let needed_unicast = request.group_timeouts() >= config.unicast_after;
         // A skipped retransmission says nothing about the path to the group.
         let has_tried_group = request.attempts() > config.unicast_after;
+        // Under overload, timeouts come from full queues, which a copy per node would make worse.
         let is_conclusive = !needed_unicast || (has_tried_group && !congestion.is_overloaded(now));
         if !is_conclusive {
             return needed_unicast;
@@ -219,6 +222,7 @@ impl Routing {
 
     /// Detects a failed gateway or router from replies that needed unicast retransmissions.
     fn record_forwarder_outcome(&mut self, request: &Request, config: &ClientConfig) {
+        // A request that bypassed the gateway from the start says nothing about it.
         if config.may_have_forwarder() && !request.was_unicast_to_all() {
             self.group_loss
                 .on_reply(request.group_timeouts() >= config.unicast_after);
@@ -227,6 +231,7 @@ impl Routing {
 
     pub(crate) fn on_timeout(&mut self, now: Instant, request: &Request) {
         match request.path() {
+            // The node may have died or been deposed, so use the group until another one replies.
             Path::Sticky(node) => self.on_not_leader(node),
             Path::Reader(node) => {
                 self.readers.on_timeout(now, node, request.first_sent());

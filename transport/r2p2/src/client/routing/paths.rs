@@ -159,6 +159,7 @@ impl Paths {
 
     /// A NAT may have dropped our mapping.
     pub(crate) fn expedite_nat_probes(&mut self) {
+        // Every timeout calls this, so keep a minimum interval.
         self.next_nat_probe_at = self
             .next_nat_probe_at
             .min(self.last_nat_probe_at + MULTICAST_PROBE_INTERVAL);
@@ -183,6 +184,8 @@ impl Paths {
     }
 
     pub(crate) fn warn_if_unreached(&mut self, node: Address) {
+        // The node has just replied, so it is up. Without that, we would blame multicast for every
+        // node that is down.
         if self.is_confirmed && !self.has_warned && self.unreached.contains(&node) {
             self.has_warned = true;
             tracing::warn!(%node, "multicast does not reach this node; sending it unicast copies");

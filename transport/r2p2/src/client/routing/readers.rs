@@ -99,6 +99,7 @@ impl Readers {
             reader.pass = reader.pass.saturating_sub(pass);
         }
 
+        // A node that we haven't measured counts as the fastest, so that it gets reads to measure.
         let delay = delay.unwrap_or(fastest).clamp(fastest, RATIO_MAX * fastest);
         self.nodes[chosen].pass = reads as u64 * STRIDE * delay / fastest;
         Some(node)

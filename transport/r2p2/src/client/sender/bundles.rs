@@ -172,6 +172,7 @@ impl Bundles {
     /// If this size has worked before, we wait longer, because the likelier cause is a stall that
     /// shouldn't trigger a retransmission per operation.
     pub(super) fn should_split(&self, request: &Request) -> bool {
+        // One timeout is most likely a lost packet, and nodes recognize an unchanged copy.
         if request.operations().len() <= 1 || request.attempts() <= 1 {
             return false;
         }
@@ -233,6 +234,7 @@ impl Bundles {
         len: usize,
         config: &ClientConfig,
     ) {
+        // Replies of this size wouldn't share a packet anyway.
         if BURST_MIN * (ITEM_LEN + len) > bytes_max(config) {
             return;
         }
@@ -264,6 +266,7 @@ impl Bundles {
         } else {
             *limit * 3 / 4
         };
+        // Allow twice what came back together, or the limit could never grow.
         *limit = reduced.max(2 * answered).max(BUNDLE_SIZE_MIN);
 
         if answered < BUNDLE_SIZE_MIN && *limit == BUNDLE_SIZE_MIN {

@@ -232,6 +232,7 @@ impl Downloads {
         let Some(download) = self.by_request.get_mut(&id) else {
             return Progress::Ended;
         };
+        // A long reply on a slow link can take longer than the reassembler keeps a partial message.
         reassembler.renew(now, download.from, &download.header);
 
         let wait = wait * (1 << download.stalled_passes);
@@ -252,6 +253,8 @@ impl Downloads {
                     wait: wait * 2,
                 }
             }
+            // The server may have died or evicted the reply, or our own reassembler has dropped it.
+            // Retransmitting the request gets a new one.
             _ => {
                 self.remove(id);
                 Progress::Ended

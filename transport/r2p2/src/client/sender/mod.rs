@@ -285,6 +285,8 @@ impl Sender {
             self.waiting_since = now;
         }
 
+        // The next replier may be the most distant node, which the smoothed RTT forgets while
+        // nearer ones are answering.
         let mut wait =
             (self.rtt.timeout() + self.congestion.base_delay_spread()).min(config.retransmit_max);
         if role.is_update() {
@@ -322,6 +324,8 @@ impl Sender {
             return;
         };
 
+        // Only a first transmission can become a direct read. Once that has gone unanswered, the
+        // log is the path that doesn't depend on one node.
         let may_skip_log = cx.config.direct_reads
             && request.attempts() == 0
             && request.class() == Class::Read
@@ -334,6 +338,9 @@ impl Sender {
             None
         };
         let keeps_node = retry == Some(Retry::SameNode);
+        // A question has to take the same path as the read that it asks about. For a new read, an
+        // idle client leaves the choice to the nodes, which know whether the log needs a sync, and
+        // a busy one spreads its reads.
         let direct = if keeps_node && request.path() == Path::AnyReader {
             Some(DirectRead::ToGroup)
         } else if !may_skip_log {
@@ -348,6 +355,7 @@ impl Sender {
             Some(DirectRead::ToOneNode)
         };
         let to = match (part, request.path()) {
+            // No other node has the packets that these complete.
             (Part::Round(_), Path::Reader(node)) => Destinations::reader(node),
             (_, Path::Reader(node)) if keeps_node => Destinations::reader(node),
             _ => self.routing.choose_destinations(
@@ -360,6 +368,8 @@ impl Sender {
             ),
         };
 
+        // Each copy carries the current `first_unacked`, so that a retransmission also fences the
+        // operations that were abandoned since the first.
         let session = sessions.table.extension(request.role(), &cx.config);
         let time_left = request.deadline().since(now);
         let queued_before = cx.output.ready_packets();
@@ -412,6 +422,7 @@ impl Sender {
             cx.counters.retransmissions += 1;
         }
         request.record_transmission(now, to.path, to.is_unicast_to_all);
+        // No reply can arrive before the last paced packet has left.
         let mut wait = request.retransmit_timeout() + paced;
         if asks_about_read && now < self.expects_slow_reads_until {
             wait = wait.max(SLOW_PATIENCE);
@@ -443,6 +454,7 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
+        // An unsent bundle has no timer yet, so its deadlines would be missed.
         self.flush_bundles(now, sessions, cx);
         // Terminates because each request is either removed or rearmed after `now`.
         while let Some(id) = self.requests.next_due(now) {
@@ -457,6 +469,8 @@ impl Sender {
 
         let wait = self.rtt.timeout();
         let was_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
+        // A sessionless request could be executed twice. A watched read is known to be running, and
+        // a copy could start it on another node.
         let ids = self.requests.matching_ids(|request| {
             was_sent(request) && !request.is_backing_off() && !request.is_watched()
         });
@@ -496,6 +510,7 @@ impl Sender {
         let Some(request) = self.requests.find(id) else {
             return;
         };
+        // The timer was for the deadline of an operation that has left the bundle.
         if now < request.wake_time() {
             self.requests.arm_timer(id);
             return;
@@ -529,6 +544,8 @@ impl Sender {
             Progress::Ended => {}
         }
 
+        // This timer ends a wait that we chose, so it must not count as a timeout or shrink the
+        // windows.
         if request.is_backing_off() || request.is_released() {
             let wait = request.retransmit_timeout();
             self.retransmit(now, id, Part::Whole, wait, sessions, cx);
@@ -566,6 +583,8 @@ impl Sender {
         self.routing.on_notice(from);
 
         let notice = Notice::of(&header.extensions);
+        // The read has finished, but our pulls are queued behind another one. Waiting only pays if
+        // the read would be expensive to repeat elsewhere.
         if let Some(started_at) = self.downloads.started_at(id) {
             return notice == Notice::Queued
                 && started_at.since(request.first_sent()) >= SLOW_READ
@@ -574,9 +593,12 @@ impl Sender {
 
         let timeouts = request.timeouts();
         match notice {
+            // A notice answers a retransmission, and we haven't sent one.
             _ if !request.retries().has_begun() => false,
             Notice::Queued => !request.is_watched() && request.retries_mut().on_queued(timeouts),
             Notice::Withdrawn => {
+                // If another node may still be executing the read, passing it on would start a
+                // second execution.
                 let is_only_copy = if request.is_watched() {
                     request.watch_mut().is_only_at(from)
                 } else {
@@ -716,6 +738,8 @@ impl Sender {
         let Some(request) = self.requests.find_mut(id) else {
             return false;
         };
+        // The silent node may be executing the read after all, so a hedge could be the third
+        // execution.
         let may_hedge = !request.retries().has_left_silent_node()
             || now.since(request.first_sent()) >= LATE_HEDGE_AFTER;
         let replicas: &[Address] = if may_hedge { &cx.config.nodes } else { &[] };
@@ -789,6 +813,8 @@ impl Sender {
         }
         let should_withhold = is_probed && !is_overtaken;
 
+        // A node ignores a bundle that exceeds its `request_max`, even if each operation fits. Only
+        // sending them separately gets them through.
         if self.bundles.should_split(request) {
             let count = request.operations().len();
             if !request.was_answered() {
@@ -809,6 +835,7 @@ impl Sender {
             Some(_) => Part::Inquiry,
             None => Part::Whole,
         };
+        // A round's timer only ends the pause between two rounds.
         if !matches!(part, Part::Round(_)) {
             cx.counters.timeouts += 1;
             self.has_timed_out = true;
@@ -824,6 +851,7 @@ impl Sender {
             }
             request.on_timeout(&mut self.rtt);
             self.routing.on_timeout(now, request);
+            // Without an overload to explain the timeout, a NAT may have forgotten us.
             if !self.congestion.is_overloaded(now) {
                 self.paths.expedite_nat_probes();
             }
@@ -957,6 +985,8 @@ impl Sender {
         // answering an earlier one.
         let answers_earlier_copy =
             timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
+        // Measure to the first packet of a long reply, or the timeout would grow with the time that
+        // it takes to pull the rest.
         if let Some(round_trip) = request.rtt_sample(self.downloads.started_at(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
@@ -1093,6 +1123,7 @@ impl Sender {
             }
         };
         let request = self.requests.find_mut(id);
+        // Back off once per transmission, however many DROPs it causes.
         let Some(request) = request.filter(|request| !request.is_backing_off()) else {
             cx.counters.drops_ignored += 1;
             return;
@@ -1100,6 +1131,8 @@ impl Sender {
 
         cx.counters.drops += 1;
         self.last_heard_at = now;
+        // Only a sessionless operation can fail here. With a session, another node may still order
+        // the request, so a DROP doesn't mean that it won't be executed.
         if matches!(request.role(), Role::Plain { .. }) {
             let outcome = Outcome::NotExecuted(NotExecuted::Dropped);
             self.complete_request(id, &outcome, sessions, cx);
@@ -1165,6 +1198,8 @@ impl Sender {
         let exact = self.requests.find_by_rid(header.rid, |request| {
             request.position_matching(&header.extensions)
         });
+        // A sealed packet has to identify its request, or an attacker could replay a recorded DROP
+        // for every later request with that rid.
         if exact.is_some() || config.nonce_seed.is_some() {
             return exact;
         }
@@ -1199,10 +1234,14 @@ impl Sender {
             attempts = request.attempts(),
             "abandoned an operation"
         );
+        // A late copy could still be executed. If `SET x 1` times out and a direct read then finds
+        // the old value, the write must not appear afterwards. So reads go through the log until
+        // one of our entries has fenced it.
         if let Role::Session { client, seq } = role {
             sessions.table.on_abandoned(client, seq);
         }
 
+        // Even if every reply was a DROP, some node may have ordered a copy.
         let outcome = if mutated!(SentNotExecuted) {
             Outcome::NotExecuted(NotExecuted::NeverSent)
         } else {

@@ -31,6 +31,8 @@ impl Repair {
             payload,
         } = datagram;
         let ack = MissingPackets::parse(header, payload)?;
+        // The timestamp is an echo from the network. One from the future would mark packets as lost
+        // that have only just been sent.
         let is_plausible = ack
             .inquired_at
             .is_none_or(|at| (request.first_sent()..=now).contains(&at));

@@ -127,6 +127,7 @@ impl Requests {
 
     #[inline]
     pub(crate) fn find(&self, id: RequestId) -> Option<&Request> {
+        // Slots are reused, so the id of a completed request must not find its successor.
         let slot = self.slots.get(id.slot()).filter(|slot| slot.id == id)?;
         slot.request.as_ref()
     }
@@ -145,6 +146,8 @@ impl Requests {
         position: impl Fn(&Request) -> Option<usize>,
     ) -> Option<OperationRef> {
         let search = |id| {
+            // An unsent bundle already has its rid, so a late packet for that rid's previous owner
+            // could match it.
             let request = self.find(id).filter(|request| request.attempts() > 0)?;
             Some(OperationRef {
                 id,
@@ -230,6 +233,8 @@ impl Requests {
             .map(|bundle| bundle.detach(position, operations));
         if let Some(request) = &request {
             self.detached.insert((request.rid(), detached_id));
+            // The operation shares its bundle's deferred retransmission, and has to be released
+            // with it.
             if self.deferred.contains(&SendOrder::of_latest(id, request)) {
                 self.deferred
                     .insert(SendOrder::of_latest(detached_id, request));
@@ -269,6 +274,8 @@ impl Requests {
 
         let timed_out_together =
             oldest.timeouts() == 0 || (oldest.timeouts() == 1 && oldest.last_sent() >= last_sent);
+        // A long request, one that is backing off and one whose reply is being pulled can all take
+        // a while, and we would wait for them instead of repairing a loss.
         timed_out_together
             && oldest.is_short()
             && !oldest.is_backing_off()
@@ -440,6 +447,8 @@ impl Requests {
         if self.detached.is_empty() {
             self.rids.release(rid);
         } else if !self.detached.remove(&(rid, id)) {
+            // This request owned the rid. It must stay reserved while detached operations still
+            // expect replies under it.
             let successor = self.detached_with(rid).next();
             match successor {
                 Some(successor) => {

@@ -129,6 +129,8 @@ impl Inbox {
         if self.bytes + cost > INBOX_BYTES && !is_awaited {
             return false;
         }
+        // `update_bounds` has put every new number into a gap, so one that is in none is a
+        // duplicate.
         let gap = self.gaps.range(..=number).next_back();
         let Some((&start, &end)) = gap.filter(|(_, end)| number < **end) else {
             return false;
@@ -223,6 +225,8 @@ impl Inbox {
             self.bytes -= cost(body.as_ref());
         }
         for ready in &mut self.ready {
+            // Every session numbers its events from 1. Polling event 7 of the old one must not
+            // acknowledge the first seven of the new one.
             ready.last = 0;
         }
 

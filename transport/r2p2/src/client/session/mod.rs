@@ -108,6 +108,8 @@ impl Sessions {
                     .receive_probe(now, session.first_unacked, &probe.body)
             }
             Ok(Some(message)) => {
+                // The servers kept only the number of this event, so the application is told that
+                // it has missed one.
                 let body = match message.extensions.status {
                     None => Some(message.body),
                     Some(_) => None,

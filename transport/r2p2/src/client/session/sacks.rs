@@ -92,6 +92,8 @@ impl Sacks {
             is_new = std::mem::take(&mut self.is_required)
                 || inbox.is_missing_any(self.covered + 1, newest);
             self.covered = newest;
+            // Gaps that opened after this SACK was planned haven't had their time to close, so they
+            // get the next one.
             self.schedule(now, false, inbox);
         }
 

@@ -101,6 +101,8 @@ impl Session {
         *has_ended = true;
         self.outstanding -= 1;
 
+        // `first_unacked` tells the servers to ignore all lower seqs, so it must never pass an
+        // operation that is still waiting for its reply.
         while self.completed.front() == Some(&true) {
             self.completed.pop_front();
             self.first_unacked += 1;
@@ -120,6 +122,8 @@ impl Session {
             .map_or(seq, |unfenced| unfenced.highest_abandoned.max(seq));
         self.unfenced = Some(Unfenced {
             highest_abandoned: given_up,
+            // An earlier fence was sent before this operation was abandoned, so it doesn't cover
+            // it.
             fence_seq: None,
         });
     }
@@ -272,6 +276,8 @@ impl SessionTable {
     #[inline]
     pub(crate) fn forget_if_unused(&mut self, client: u64) {
         if self.current != Current::Open(client) {
+            // A session that we have left stays until its operations complete. They can't move to
+            // the next one, which wouldn't recognize them as duplicates.
             self.sessions
                 .retain(|session| session.client != client || session.outstanding > 0);
         }

@@ -95,6 +95,8 @@ impl SessionUpdates {
             return;
         };
         self.inbox.update_bounds(newest, oldest_retained);
+        // The leader still keeps events that the application has taken, or has dropped them all.
+        // Either way it's missing our acknowledgement, and would keep probing.
         self.needs_reack |= oldest_retained.min(newest) <= self.inbox.last_polled();
 
         let has_gaps = self.inbox.is_missing_any(1, u64::MAX);
@@ -156,6 +158,7 @@ impl SessionUpdates {
             return None;
         }
         let expiry = self.expiry?;
+        // This leaves three quarters of the expiry for retransmissions and a failover.
         Some(sessions.last_used_at()? + expiry / 4)
     }
 
@@ -175,6 +178,8 @@ impl SessionUpdates {
     }
 
     pub(crate) fn build_update(&self, client: u64, number: u32, fate: UpdateKind) -> (Role, Bytes) {
+        // Acknowledge what the application has taken rather than what has arrived. The servers
+        // limit the unacknowledged bytes that they send, which keeps the inbox from overflowing.
         let acknowledged = self.inbox.last_polled();
         let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
         let role = Role::Update {
