@@ -511,6 +511,12 @@ impl DiskStorage {
             .segments
             .retain(|segment| segment.extent.header.number >= *segments.start());
         let covers_first = bookmark.segments.first()?.extent.header.number == *segments.start();
+        // We can only skip segments that the bookmark describes, so it must include the oldest one.
+        // It doesn't if the process died before the manifest had recorded that segment's removal.
+        if !covers_first {
+            return None;
+        }
+
         let last = bookmark.segments.pop()?;
         let Extent { header, end } = last.extent;
         if !segments.contains(&header.number) {
@@ -520,8 +526,7 @@ impl DiskStorage {
         // The bookmark is of no use if the disk has lost the batch that it follows.
         let offsets = bookmark.last_batch_offset..end;
         let mut cursor = Cursor::open(self.files(), &self.path, header.number, offsets).ok()?;
-        let is_bookmarked_batch =
-            |number: u64| number.wrapping_add(1) == bookmark.next_batch && covers_first;
+        let is_bookmarked_batch = |number: u64| number.wrapping_add(1) == bookmark.next_batch;
         if cursor
             .read_record_if(header.salt, is_bookmarked_batch)
             .ok()?
