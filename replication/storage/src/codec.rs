@@ -265,7 +265,7 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
     for _ in 0..from.try_get_u16().ok()? {
         let index = from.try_get_u64().ok()?;
         let replies = from.try_get_u64().ok()?;
-        let program = BuildInfo {
+        let build_info = BuildInfo {
             version: from.try_get_u32().ok()?,
             build: from.try_get_u64().ok()?,
         };
@@ -277,7 +277,7 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
             replies,
             state: (flags & HASH_HAS_STATE != 0).then_some(state),
             is_table_hash: flags & HASH_OF_TABLES != 0,
-            build_info: program,
+            build_info,
         };
         let outcome = if flags & HASH_HELD != 0 {
             Outcome::Held

@@ -35,8 +35,8 @@ impl StateDigest {
     /// A build newer than the active version may hash equal states differently, and its new fields
     /// may differ between replicas until activation. Table hashes, however, are the same in all
     /// builds once any version is active.
-    pub(crate) fn to_comparable(self, program: BuildInfo) -> StateHash {
-        let is_build_active = self.version == program.version;
+    pub(crate) fn to_comparable(self, build_info: BuildInfo) -> StateHash {
+        let is_build_active = self.version == build_info.version;
         let is_comparable = is_build_active || (self.is_table_hash && self.version > 0);
         let state = if is_comparable { self.state } else { None };
         StateHash {
@@ -44,7 +44,7 @@ impl StateDigest {
             replies: self.replies,
             state,
             is_table_hash: self.is_table_hash,
-            build_info: program,
+            build_info,
         }
     }
 }

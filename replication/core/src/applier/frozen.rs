@@ -173,7 +173,7 @@ impl Head {
         let Self {
             sections,
             hash,
-            build_version: program,
+            build_version,
         } = self;
 
         to.write_all(&VERSION.to_be_bytes())?;
@@ -189,8 +189,8 @@ impl Head {
 
         let hashes = [
             &sections.replies_hash.to_be_bytes()[..],
-            &program.to_be_bytes(),
-            &(!program).to_be_bytes(),
+            &build_version.to_be_bytes(),
+            &(!build_version).to_be_bytes(),
         ];
         write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
 
@@ -248,10 +248,10 @@ impl Head {
 
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
         let replies_hash = u64::from_be_bytes(read_array(&mut hashes)?);
-        let program = u32::from_be_bytes(read_array(&mut hashes)?);
+        let build_version = u32::from_be_bytes(read_array(&mut hashes)?);
         let complement = u32::from_be_bytes(read_array(&mut hashes)?);
         // A corrupt version would silently disable the state hash check.
-        if program != !complement {
+        if build_version != !complement {
             return Err(damaged("the build's service version cannot be read"));
         }
 
@@ -288,7 +288,7 @@ impl Head {
         Ok(Self {
             sections,
             hash,
-            build_version: program,
+            build_version,
         })
     }
 }

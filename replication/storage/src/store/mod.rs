@@ -426,10 +426,10 @@ impl DiskStorage {
 
         let Replayed {
             contents,
-            next_batch: next,
+            next_batch,
         } = replay.finish(known_safe)?;
         self.contents = contents;
-        self.next_batch = next;
+        self.next_batch = next_batch;
         self.current_segment_number = last;
         // The replay has counted entries that a later truncation or compaction removed.
         self.forget_entries_from(self.log().last() + 1);
@@ -447,18 +447,18 @@ impl DiskStorage {
         // Suppose that batch 8 is torn and batch 9 is intact. If we left 9 there and wrote a new
         // batch 8 of the same length, the next startup would replay the old 9 after it.
         let has_dropped_batch = remainder.batches_end > self.next_batch;
-        let leftover = if guard!("wal-whole-batch-behind-end", has_dropped_batch) || has_lost_cache
-        {
-            u64::MAX
-        } else {
-            headers_end - end
-        };
+        let bytes_to_zero =
+            if guard!("wal-whole-batch-behind-end", has_dropped_batch) || has_lost_cache {
+                u64::MAX
+            } else {
+                headers_end - end
+            };
 
         Ok(WalEnd {
             salt: header.salt,
             offset: end,
             is_torn: (has_record_header && has_invalid_record) || has_dropped_batch,
-            bytes_to_zero: leftover,
+            bytes_to_zero,
             manifest_persisted_before: safe,
             unlisted_segments: unlisted,
             has_bookmark: bookmarked.is_some(),
@@ -684,11 +684,11 @@ impl DiskStorage {
         self.evict_unwritten()?;
         let WalEnd {
             salt,
-            offset: at,
+            offset,
             is_torn,
-            bytes_to_zero: leftover,
-            manifest_persisted_before: safe,
-            unlisted_segments: unlisted,
+            bytes_to_zero,
+            manifest_persisted_before,
+            unlisted_segments,
             has_bookmark,
         } = self.replay_wal()?;
 
@@ -716,7 +716,7 @@ impl DiskStorage {
 
         self.persisted_before = self.next_batch;
         self.wal_persisted_before = self.next_batch;
-        if self.persisted_before > safe {
+        if self.persisted_before > manifest_persisted_before {
             self.record_safe_point()?;
         }
 
@@ -740,16 +740,16 @@ impl DiskStorage {
         let current = Segment::resume(
             &segment_path(&self.path, self.current_segment_number),
             salt,
-            at,
-            leftover,
+            offset,
+            bytes_to_zero,
             &self.config,
         )?;
         verify!(
-            self.has_batch_from(at, salt) != Ok(true),
+            self.has_batch_from(offset, salt) != Ok(true),
             "no batch from an earlier process remains after the end"
         );
 
-        for number in unlisted {
+        for number in unlisted_segments {
             remove_segment(self.files(), &self.path, number)?;
         }
         // Without syncs, a power loss may undo the spare's rename but keep the batches written to
@@ -1007,8 +1007,8 @@ impl DiskStorage {
         let has_new_revision = self.manifest_revision != self.contents.position().revision;
         let has_new_batches = self.safety() == Safety::Synced
             && self.manifest_persisted_before < self.persisted_before;
-        let is_stale = has_new_revision || has_new_batches;
-        if is_stale
+        let is_outdated = has_new_revision || has_new_batches;
+        if is_outdated
             && !guard!(
                 "wal-register-before-sync",
                 self.persisted_before != self.next_batch
@@ -1096,7 +1096,7 @@ impl DiskStorage {
     ///
     /// All batches must be published.
     fn write_bookmark(&mut self) -> Result<(), StorageError> {
-        let Some(last_at) = self.bookmark_due.take() else {
+        let Some(last_batch_offset) = self.bookmark_due.take() else {
             return Ok(());
         };
 
@@ -1119,7 +1119,7 @@ impl DiskStorage {
             });
         let bookmark = Bookmark {
             next_batch: self.next_batch,
-            last_batch_offset: last_at,
+            last_batch_offset,
             segments: segments.collect(),
             seek_points,
             summary,
@@ -1428,16 +1428,16 @@ fn scan_remainder(
         cursor.limit_to(mark);
     }
 
-    let mut claimed_safe = 0;
-    let mut written = 0;
+    let mut claimed_persisted_before = 0;
+    let mut batches_end = 0;
     while let Some(record) = cursor.find_next_record(salt)? {
-        claimed_safe = claimed_safe.max(record.persisted_before);
+        claimed_persisted_before = claimed_persisted_before.max(record.persisted_before);
         // A safety marker's number wraps to 0, so it doesn't count.
-        written = written.max(record.number.wrapping_add(1));
+        batches_end = batches_end.max(record.number.wrapping_add(1));
     }
     Ok(Remainder {
-        claimed_persisted_before: claimed_safe,
-        batches_end: written,
+        claimed_persisted_before,
+        batches_end,
     })
 }
 

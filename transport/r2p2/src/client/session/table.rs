@@ -117,11 +117,11 @@ impl Session {
     }
 
     fn on_abandoned(&mut self, seq: u64) {
-        let given_up = self
+        let highest_abandoned = self
             .unfenced
             .map_or(seq, |unfenced| unfenced.highest_abandoned.max(seq));
         self.unfenced = Some(Unfenced {
-            highest_abandoned: given_up,
+            highest_abandoned,
             // An earlier fence was sent before this operation was abandoned, so it doesn't cover
             // it.
             fence_seq: None,

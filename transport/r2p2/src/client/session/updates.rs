@@ -177,22 +177,22 @@ impl SessionUpdates {
             .map_or(Duration::MAX, |expiry| (expiry / 8).max(UPDATE_BATCH_DELAY))
     }
 
-    pub(crate) fn build_update(&self, client: u64, number: u32, fate: UpdateKind) -> (Role, Bytes) {
+    pub(crate) fn build_update(&self, client: u64, number: u32, kind: UpdateKind) -> (Role, Bytes) {
         // Acknowledge what the application has taken rather than what has arrived. The servers
         // limit the unacknowledged bytes that they send, which keeps the inbox from overflowing.
         let acknowledged = self.inbox.last_polled();
-        let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
+        let body = [&acknowledged.to_be_bytes()[..], &[kind as u8]].concat();
         let role = Role::Update {
             client,
             number,
             acknowledged,
-            closes: fate != UpdateKind::KeepAlive,
+            closes: kind != UpdateKind::KeepAlive,
         };
         (role, body.into())
     }
 
-    pub(crate) fn on_sent(&mut self, now: Instant, id: RequestId, fate: UpdateKind) {
-        self.in_flight = Some(InFlight { id, kind: fate });
+    pub(crate) fn on_sent(&mut self, now: Instant, id: RequestId, kind: UpdateKind) {
+        self.in_flight = Some(InFlight { id, kind });
         self.needs_reack = false;
         self.contact.on_update_sent(now);
 
