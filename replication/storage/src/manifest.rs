@@ -133,7 +133,7 @@ impl Manifest {
     fn get(&self, key: &str) -> Result<Value, StorageError> {
         let Some(bytes) = self.db.get(key)? else {
             return Err(StorageError::Damaged(format!(
-                "the register `{key}` is missing"
+                "the manifest's `{key}` value is missing"
             )));
         };
 
@@ -144,7 +144,7 @@ impl Manifest {
         let Some((mut value, _)) = intact else {
             guard!("store-register-damaged");
             return Err(StorageError::Damaged(format!(
-                "the register `{key}` does not match its checksum"
+                "the manifest's `{key}` value does not match its checksum"
             )));
         };
 

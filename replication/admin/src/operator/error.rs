@@ -212,7 +212,7 @@ pub enum TransferError {
     #[error(transparent)]
     Operator(#[from] OperatorError),
     /// No node reported a leader in time.
-    #[error("the nodes that answer have no leader")]
+    #[error("none of the reachable nodes knows a leader")]
     NoLeader,
     /// No successor was given, and the leader is the only voter.
     #[error("the leader is the only voter, so no other node can lead")]

@@ -167,6 +167,7 @@ impl Connections {
         self.advance(token, handler);
     }
 
+    /// Evicts the oldest connection, preferring one that hasn't sent a full request.
     fn close_oldest(&mut self) {
         let idle = self
             .open

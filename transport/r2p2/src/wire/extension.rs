@@ -285,7 +285,9 @@ impl Extensions {
         let mut seen_kinds = 0u16;
         for extension in raw {
             let RawExtension { kind, value } = extension?;
-            let is_known = kind <= EPOCH || (CLUSTER..=BUNDLE).contains(&kind);
+            // Kinds 10 and 11 only occur in FEEDBACK, which has its own parsers. Unknown kinds are
+            // skipped so that a later release can add some.
+            let is_known = matches!(kind, ..=EPOCH | CLUSTER..=BUNDLE);
             if !is_known {
                 continue;
             }

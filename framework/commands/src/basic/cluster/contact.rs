@@ -83,7 +83,7 @@ impl Drop for ClusterConnection {
 }
 
 pub(super) fn no_leader_failure() -> Failure {
-    Failure::new("the nodes that answer have no leader").todo(
+    Failure::new("none of the reachable nodes knows a leader").todo(
         "Run `hovercraft doctor`, check the logs of the nodes that do not answer, and try again.",
     )
 }
