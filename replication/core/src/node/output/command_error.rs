@@ -62,7 +62,9 @@ pub enum CommandError {
         leader: NodeId,
     },
     /// The node is unreplicated, so it has no group or log.
-    #[error("an unreplicated node has no group")]
+    #[error(
+        "this command needs a replicated cluster, but the node runs with `mode = \"unreplicated\"`"
+    )]
     Unreplicated,
     /// The command's precondition no longer holds. The string names what has changed.
     #[error(
