@@ -41,6 +41,10 @@ pub fn free_at_start(
     let Some((newest, _)) = stored.snapshot else {
         return Ok(None);
     };
+    tracing::debug!(
+        snapshot = newest.index,
+        "the disk is below its reserve; freeing what the newest snapshot covers"
+    );
     snapshots.remove_before(newest.index)?;
 
     // If the snapshot doesn't match the log, it replaces the whole log. That can change the term,
@@ -84,6 +88,7 @@ pub(crate) fn release_ballast(files: &Files, path: &Path) -> Result<(), StorageE
         .space(path)
         .is_some_and(|space| space.available < space.floor());
     if is_full {
+        tracing::debug!("the disk is full; removing the ballast file, if there is one");
         remove_file(files, &path.join(BALLAST))
     } else {
         Ok(())

@@ -337,6 +337,11 @@ impl DiskStorage {
             &safe_point,
         )?;
         files.sync_directory(&manifest_path(path))?;
+        tracing::debug!(
+            path = %path.display(),
+            member = %store.identity.member,
+            "created the store"
+        );
         Ok(store)
     }
 
@@ -711,6 +716,7 @@ impl DiskStorage {
         // A stale bookmark may cover lost batches, whose numbers and offsets we will reuse.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
             guard!("bookmark-stale");
+            tracing::debug!("removing an unusable bookmark, after reading the whole WAL");
             remove_file(self.files(), &bookmark_path(&self.path))?;
         }
 
@@ -750,6 +756,7 @@ impl DiskStorage {
         );
 
         for number in unlisted_segments {
+            tracing::debug!(segment = number, "removing a leftover WAL segment");
             remove_segment(self.files(), &self.path, number)?;
         }
         // Without syncs, a power loss may undo the spare's rename but keep the batches written to
@@ -770,6 +777,16 @@ impl DiskStorage {
 
         self.current = Some(current);
         space::restore_ballast(self.files(), &self.path);
+        tracing::debug!(
+            segments = ?self.segments(),
+            next_batch = self.next_batch,
+            term = self.contents.stored().hard_state.term,
+            compacted = self.log().base().0,
+            last = self.log().last(),
+            has_bookmark,
+            may_have_lost_writes = self.may_have_lost_writes,
+            "loaded the WAL"
+        );
         Ok(self.loaded())
     }
 
@@ -1084,6 +1101,12 @@ impl DiskStorage {
         self.last_revision_end = 0;
         self.current_segment_number += 1;
         self.current_highest_index = 0;
+        tracing::debug!(
+            segment = self.current_segment_number,
+            first_batch = header.first_batch,
+            last = self.log().last(),
+            "started a WAL segment"
+        );
         Ok(())
     }
 
@@ -1181,6 +1204,13 @@ impl DiskStorage {
                 .first_and_last_segments()
                 .is_some_and(|(oldest, _)| oldest.header.number == first),
             "readers see exactly the remaining segments"
+        );
+
+        tracing::debug!(
+            count,
+            compacted = base,
+            ?remaining,
+            "removing compacted WAL segments"
         );
 
         // Chain onto any earlier removal, because an idle node has no later sync to retry from.
@@ -1295,6 +1325,10 @@ impl DiskStorage {
         if batch.is_by_sole_member && (self.may_have_lost_writes || !self.is_always_synced()) {
             self.may_have_lost_writes = false;
             self.sync_to_disk(self.writer)?;
+            tracing::debug!(
+                last = self.log().last(),
+                "synced the WAL as the group's only member"
+            );
         }
         self.preallocate_next_segment()
     }
@@ -1396,11 +1430,12 @@ impl Drop for DiskStorage {
                 // Snapshots and tables are always synced, so only the WAL is left.
                 Safety::Written => self.sync_to_disk(Writer::NONE),
             };
-            if let Err(error) = closed {
-                tracing::warn!(
+            match closed {
+                Ok(()) => tracing::debug!(last = self.log().last(), "closed the store cleanly"),
+                Err(error) => tracing::warn!(
                     %error,
                     "the store was not closed cleanly; the next start treats it like a crash"
-                );
+                ),
             }
             _ = self.removal_task.take().map(Task::join);
         }
