@@ -712,6 +712,12 @@ impl Applier {
         self.replicated.recheck_sessions(entry_context, &previous)?;
         self.replicated
             .close_sessions(entry_context, &mut self.counters)?;
+        tracing::debug!(
+            index = entry_context.index,
+            version = self.settings().service_version(),
+            sessions = self.sessions().len(),
+            "applied new settings"
+        );
         Ok(Effect::Settings)
     }
 
@@ -1084,6 +1090,14 @@ impl Applier {
 
         self.counters.ticks_with_timer_backlog += u64::from(has_backlog);
         self.timers_left = self.replicated.timer_count();
+        if has_backlog != self.timer_run.has_backlog {
+            tracing::debug!(
+                index = entry_context.index,
+                pending = self.timers_left,
+                "a backlog of timers has {}",
+                if has_backlog { "started" } else { "ended" }
+            );
+        }
         self.timer_run = TimerRun {
             has_backlog,
             added: added as u32,
@@ -1585,6 +1599,15 @@ impl Applier {
         if !mutated!(RestoredSettingsIgnored) {
             self.reply_writer.apply_settings(self.replicated.settings());
         }
+        if restored.is_ok() {
+            tracing::debug!(
+                index = self.applied(),
+                version = self.settings().service_version(),
+                sessions = self.sessions().len(),
+                is_trial = matches!(self.table_destination, Destination::TrialLoad),
+                "restored the state"
+            );
+        }
         restored
     }
 
@@ -1611,6 +1634,11 @@ impl Applier {
 
     /// Returns to the initial state, so that the log can be replayed after a service panic.
     fn reset(&mut self) -> Effect {
+        tracing::debug!(
+            applied = self.applied(),
+            halted = self.halted(),
+            "resetting the service to its initial state"
+        );
         self.drop_waiting_reads(Unavailable::CatchingUp);
         if let Err(error) = self.replicated.reset() {
             tracing::error!(

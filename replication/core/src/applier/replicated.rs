@@ -472,6 +472,12 @@ impl Replicated {
     pub(super) fn prepare_for_settings(&mut self, index: LogIndex, settings: &Settings) {
         if settings.timeline.begins_at(index) {
             guard!("callback-at-start-of-timeline", self.sessions.has_ended());
+            tracing::debug!(
+                index,
+                cluster = %settings.cluster,
+                sessions = self.sessions.len(),
+                "starting a new timeline, which ends all sessions"
+            );
             self.begin_timeline(settings.timeline);
             self.seed = seed_of(settings);
 
@@ -552,6 +558,12 @@ impl Replicated {
             // No version is active yet, so there is nothing to migrate.
             0 => catch(|| self.service.set_active_version(to)),
             from if from < to.version() => {
+                tracing::debug!(
+                    applied = self.applied,
+                    from,
+                    to = to.version(),
+                    "upgrading the service's state"
+                );
                 let query_context = self
                     .context(self.last_number() + 1, self.sessions.time(), Caller::NONE)
                     .with_version(to.version());
