@@ -326,6 +326,11 @@ impl Client {
     /// [`Outcome::Unknown`], because the key may still have been valid when they arrived.
     /// Operations submitted later are sent as usual.
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
+        tracing::debug!(
+            ?refusal,
+            outstanding = self.outstanding(),
+            "the servers have rejected this client's key"
+        );
         self.receiver.set_key_refusal(Some(refusal));
         self.sessions.updates.set_renewal(None);
         while let Some(oldest) = self.held.oldest() {
@@ -491,6 +496,11 @@ impl Client {
 
         let Sessions { table, updates } = &mut self.sessions;
         if updates.report_lost_contact(now, table) {
+            tracing::debug!(
+                ?now,
+                client = table.current_id(),
+                "no server has confirmed the session for its whole expiry time"
+            );
             self.cx.counters.contacts_lost += 1;
         }
     }
@@ -861,6 +871,7 @@ impl Client {
             // The servers may have expired the session. An operation sent in it would then fail
             // with an unknown outcome, whereas replacing it now only costs a round trip.
             Current::Open(client) => {
+                tracing::debug!(?now, client, "replacing an idle session");
                 self.cx.counters.sessions_idle += 1;
                 self.sessions.discard(client);
             }
@@ -949,6 +960,7 @@ impl Client {
                 .complete_request(id, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
         }
 
+        tracing::debug!(?now, client, ?kind, "ending the session");
         self.sessions.table.leave(client);
         self.send_update(now, client, kind);
     }

@@ -391,6 +391,7 @@ impl Receiver {
                 closes: false,
                 ..
             } if has_expired => {
+                tracing::debug!(?now, client, "the session has expired on the servers");
                 cx.counters.sessions_expired += 1;
                 sessions.discard(client);
             }

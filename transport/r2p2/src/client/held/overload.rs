@@ -69,7 +69,9 @@ impl OverloadDetector {
 
         // No send has ended the periods with an empty queue, but they didn't grow either.
         let calm_periods = now.since(self.period_end).div_duration_f32(PERIOD) as u8;
-        self.score = self.score.saturating_sub(calm_periods);
+        let score = self.score.saturating_sub(calm_periods);
+        self.log_change(now, score);
+        self.score = score;
         self.period_end += PERIOD * calm_periods.into();
         if self.score == 0 {
             *self = Self::default();
@@ -114,6 +116,7 @@ impl OverloadDetector {
             0 => outstanding,
             _ => outstanding.max(self.peak.saturating_sub(self.shed)),
         };
+        self.log_change(now, score);
         let is_outage = now > self.period_end + OUTAGE_MIN;
         *self = Self {
             period_end: now + PERIOD,
@@ -131,6 +134,16 @@ impl OverloadDetector {
         *position = (*position + 1) % PERIODS_PER_CYCLE;
         let is_due = position.is_multiple_of(PERIODS_PER_PURGE) && *position <= PERIODS_WITH_PURGES;
         is_due.then(|| now - PERIOD)
+    }
+
+    fn log_change(&self, now: Instant, new_score: u8) {
+        match (self.is_overloaded(), new_score >= OVERLOAD_SCORE) {
+            (false, true) => {
+                tracing::debug!(?now, "the queue keeps growing; sending newest first");
+            }
+            (true, false) => tracing::debug!(?now, "sending in arrival order again"),
+            (false, false) | (true, true) => {}
+        }
     }
 }
 

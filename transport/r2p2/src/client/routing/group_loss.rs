@@ -36,6 +36,10 @@ impl GroupLoss {
             // Only between runs. Operations that time out together would otherwise each double the
             // length.
             self.run_remaining = self.next_run_len;
+            tracing::debug!(
+                operations = self.run_remaining,
+                "the group's address seems unreachable; also sending to each node"
+            );
             self.next_run_len = (self.next_run_len * 2).min(RUN_LEN_MAX);
         }
     }

@@ -172,6 +172,10 @@ impl Routing {
             // Authentication doesn't cover the source address, so only trust known nodes. Otherwise
             // an attacker could attract our requests by racing a copy of a reply.
             let is_known = config.nodes.is_empty() || config.nodes.contains(&from);
+            // Only sticky routing uses this. Otherwise the nodes take turns replying.
+            if config.fan_out == Route::Sticky && is_known && self.presumed_leader != Some(from) {
+                tracing::debug!(?now, node = %from, "sending requests to the presumed leader");
+            }
             self.presumed_leader = if is_known { Some(from) } else { None };
         }
     }

@@ -152,6 +152,9 @@ impl Paths {
         self.is_confirmed = false;
         self.expedite_nat_probes();
         if config.can_probe_multicast() {
+            if self.unreached != config.nodes {
+                tracing::debug!("sending unicast copies until the nodes answer a multicast probe");
+            }
             self.unanswered_nodes.clear();
             self.unreached.clone_from(&config.nodes);
         }

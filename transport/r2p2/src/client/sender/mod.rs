@@ -1227,7 +1227,7 @@ impl Sender {
         let operation = &request.operations()[position];
         let ticket = operation.ticket;
         let role = request.role().starting_at(operation);
-        tracing::debug!(
+        tracing::trace!(
             ?now,
             ?ticket,
             ?role,
