@@ -4,6 +4,29 @@
 //! reply all have one, and all their operations succeed in arrival order. CoDel and adaptive LIFO
 //! judge by the queue's delay, and so fail many of those operations. Only under overload does the
 //! queue *keep growing while the cluster answers*.
+//!
+//! Suppose that callers submit 4,000 operations per second with a timeout of 10 s, and the cluster
+//! answers 2,000. The client then goes through three stages:
+//!
+//! 1. *Arrival order.* The queue grows by 200 in each period of 100 ms, and each such period adds 1
+//!    to a *score*.
+//! 2. *Newest first.* At a score of 3, the client starts to send its newest operation first, so the
+//!    half that can be answered is answered quickly. Nothing has failed yet. If the load drops now,
+//!    the older operations are still sent in time.
+//! 3. *Purges.* After 5 s, the oldest operation has waited for half of its timeout and is *shed*,
+//!    which means that it fails without being sent. That proves the overload, so other callers
+//!    needn't wait as long: every 400 ms, a *purge* sheds all operations older than 100 ms.
+//!
+//! Each period without growth takes 1 off the score. Below 3, arrival order returns and purges
+//! stop. At 0 the failure is forgotten too, so the next overload starts with stage 1.
+//!
+//! The difficulty is that stage 3 disturbs what we measure. Purges keep the queue short, which
+//! would look like the end of the overload, so shed operations count as still queued. Their callers
+//! then retry, which would look like growth forever, so purges are spaced out and sometimes pause.
+//!
+//! The detector has no timer. A period ends with the first send after its 100 ms, so an outage
+//! scores only once, however long it lasts. But no period ends while the queue is empty either,
+//! which [`OverloadDetector::on_first_held`] makes up for.
 
 use std::time::Duration;
 
@@ -40,6 +63,7 @@ const PERIODS_WITH_PURGES: u8 = 80;
 /// Watches the growth of the queue of held operations.
 #[derive(Debug, Default)]
 pub(crate) struct OverloadDetector {
+    /// The first send from this time on ends the current period.
     period_end: Instant,
     /// The most outstanding operations while the score has been above 0, less those shed since.
     /// A queue that merely fluctuates rarely exceeds that.
@@ -67,7 +91,9 @@ impl OverloadDetector {
             return;
         }
 
-        // No send has ended the periods with an empty queue, but they didn't grow either.
+        // No send has ended the periods with an empty queue, but they didn't grow either. Without
+        // this, a burst that comes a second after an overload would inherit its score, and be
+        // purged although it would have drained in time.
         let calm_periods = now.since(self.period_end).div_duration_f32(PERIOD) as u8;
         let score = self.score.saturating_sub(calm_periods);
         self.log_change(now, score);
@@ -101,17 +127,25 @@ impl OverloadDetector {
     }
 
     fn end_period(&mut self, now: Instant, outstanding: u64) -> Option<Instant> {
+        // Once operations are failing, slow growth can't be chance any more. Tolerating it would
+        // return a client with 10% too much load to arrival order, where every answer is late.
         let tolerated = match self.cycle_position {
             Some(_) => 0,
             None => GROWTH_BY_CHANCE.max(self.sent / SIGNIFICANT_ONE_IN),
         };
         // Shedding limits the queue's length, so count those operations as still there. Cancelled
         // ones don't count, or a few impatient callers would make the patient ones fail.
-        let score = if outstanding + self.shed > self.peak + tolerated {
+        let has_grown = outstanding + self.shed > self.peak + tolerated;
+        let score = if has_grown {
             SCORE_MAX.min(self.score + 1)
         } else {
             self.score.saturating_sub(1)
         };
+
+        // Compare with the peak rather than the previous period. A queue that goes up and down by
+        // 20 would otherwise score in every other period, and the overload would never end. The
+        // peak drops by what was shed, or the queue would have to regain its length from before the
+        // purge to count as growing.
         let peak = match score {
             0 => outstanding,
             _ => outstanding.max(self.peak.saturating_sub(self.shed)),
@@ -130,6 +164,7 @@ impl OverloadDetector {
         if !self.is_overloaded() {
             return None;
         }
+        // Stage 2 has no position, and so no purges.
         let position = self.cycle_position.as_mut()?;
         *position = (*position + 1) % PERIODS_PER_CYCLE;
         let is_due = position.is_multiple_of(PERIODS_PER_PURGE) && *position <= PERIODS_WITH_PURGES;
