@@ -238,6 +238,7 @@ fn parse_payload(from: &mut Bytes) -> Option<Payload<'static>> {
     let compacted = batch.compacted.map_or(0, |(index, _)| index);
     let highest_index = batch.first.max(before.last).max(compacted);
     let has_unknown_flags = flags & !KNOWN_FLAGS != 0;
+    // Callers compute `first - 1` and `last + 1`, which must not overflow.
     if has_unknown_flags || batch.first == 0 || highest_index > NUMBER_MAX {
         return None;
     }
@@ -264,7 +265,7 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
     for _ in 0..from.try_get_u16().ok()? {
         let index = from.try_get_u64().ok()?;
         let replies = from.try_get_u64().ok()?;
-        let program = BuildInfo {
+        let build_info = BuildInfo {
             version: from.try_get_u32().ok()?,
             build: from.try_get_u64().ok()?,
         };
@@ -276,7 +277,7 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
             replies,
             state: (flags & HASH_HAS_STATE != 0).then_some(state),
             is_table_hash: flags & HASH_OF_TABLES != 0,
-            build_info: program,
+            build_info,
         };
         let outcome = if flags & HASH_HELD != 0 {
             Outcome::Held
@@ -300,6 +301,7 @@ fn parse_terms(from: &mut Bytes) -> Option<Terms> {
     for _ in 0..from.try_get_u32().ok()? {
         let first = read_number(from).filter(|first| *first > log.last())?;
         let term = read_number(from)?;
+        // The previous term's run ends just before this one.
         log.extend_to(first - 1, log.last_term());
         log.extend_to(first, term);
     }

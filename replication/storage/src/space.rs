@@ -33,12 +33,18 @@ pub fn free_at_start(
     {
         return Ok(None);
     }
+    // The newest intact snapshot doesn't reach the log, so the node keeps all its files until it
+    // has been repaired.
     if guard!("store-freeing-after-lost-state", stored.has_lost_state()) {
         return Ok(None);
     }
     let Some((newest, _)) = stored.snapshot else {
         return Ok(None);
     };
+    tracing::debug!(
+        snapshot = newest.index,
+        "the disk is below its reserve; freeing what the newest snapshot covers"
+    );
     snapshots.remove_before(newest.index)?;
 
     // If the snapshot doesn't match the log, it replaces the whole log. That can change the term,
@@ -82,6 +88,7 @@ pub(crate) fn release_ballast(files: &Files, path: &Path) -> Result<(), StorageE
         .space(path)
         .is_some_and(|space| space.available < space.floor());
     if is_full {
+        tracing::debug!("the disk is full; removing the ballast file, if there is one");
         remove_file(files, &path.join(BALLAST))
     } else {
         Ok(())

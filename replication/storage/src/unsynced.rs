@@ -87,6 +87,8 @@ pub(crate) fn last_reached_segment(
     let start = manifest
         .number(ManifestKey::SyncedSegment)?
         .max(*listed.start());
+    // The disk may have kept any subset of the unsynced pages. If it has lost the end of segment 4
+    // but kept segment 5, the WAL has to end in 4 to remain a prefix.
     let mut next = manifest.synced_point()?.next;
     let mut reached = start;
 

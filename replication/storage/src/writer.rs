@@ -22,6 +22,7 @@ impl Writer {
             .ok_or_else(|| io_error(io::Error::other("the system reports no kernel boot id")))?;
         let mut hasher = SipHasher13::new();
         hasher.write(id.as_bytes());
+        // No kernel may hash to `NONE` or `LOST`.
         Ok(Self(hasher.finish().max(Self::LOST.0 + 1)))
     }
 
@@ -35,6 +36,7 @@ impl Writer {
 
     /// Whether there was such a page cache, and it can't be relied on anymore.
     pub(crate) fn is_gone(self, files: &Files) -> bool {
+        // If the running kernel's id can't be read, we have to assume that it's another one.
         self != Self::NONE && Self::current(files) != Ok(self)
     }
 }

@@ -35,8 +35,8 @@ impl StateDigest {
     /// A build newer than the active version may hash equal states differently, and its new fields
     /// may differ between replicas until activation. Table hashes, however, are the same in all
     /// builds once any version is active.
-    pub(crate) fn to_comparable(self, program: BuildInfo) -> StateHash {
-        let is_build_active = self.version == program.version;
+    pub(crate) fn to_comparable(self, build_info: BuildInfo) -> StateHash {
+        let is_build_active = self.version == build_info.version;
         let is_comparable = is_build_active || (self.is_table_hash && self.version > 0);
         let state = if is_comparable { self.state } else { None };
         StateHash {
@@ -44,7 +44,7 @@ impl StateDigest {
             replies: self.replies,
             state,
             is_table_hash: self.is_table_hash,
-            build_info: program,
+            build_info,
         }
     }
 }
@@ -105,10 +105,14 @@ impl StateDigests {
             let verdict = match (replies_vote, state_vote) {
                 (Vote::QuorumDisagrees, _) | (_, Vote::QuorumDisagrees) => Verdict::Diverged,
                 (Vote::QuorumAgrees, Vote::QuorumAgrees) => Verdict::Confirmed(*ours),
+                // During an upgrade, too few replicas may report a comparable state hash. Ours is
+                // left out, or a later replay would be checked against a hash that no quorum has
+                // confirmed.
                 (Vote::QuorumAgrees, Vote::Undecided) => Verdict::Confirmed(StateHash {
                     state: None,
                     ..*ours
                 }),
+                // Keep looking, because an older hash may have a verdict.
                 (Vote::Split, _) | (_, Vote::Split) => {
                     dispute = Some((ours.index, Verdict::Disputed));
                     continue;
@@ -146,6 +150,8 @@ impl StateDigests {
             return Vote::QuorumAgrees;
         }
 
+        // A single dissenter proves nothing, because it may be the one that has diverged. Only a
+        // quorum that agrees on another hash convicts us.
         let mut dissenting = members
             .voters()
             .filter_map(hash_of)

@@ -135,6 +135,8 @@ impl Frozen {
         result.unwrap_or_else(|panic| {
             Err(io::Error::other(format!("the service panicked: {panic}")))
         })?;
+        // Only the tables that `view` encoded were frozen. One that shows up now isn't among them,
+        // so the snapshot would refer to a table that it doesn't contain.
         if !late_tables.is_empty() {
             return Err(io::Error::other(
                 "tables were encoded after `view` returned; encode all of them inside `view`",
@@ -171,7 +173,7 @@ impl Head {
         let Self {
             sections,
             hash,
-            build_version: program,
+            build_version,
         } = self;
 
         to.write_all(&VERSION.to_be_bytes())?;
@@ -187,8 +189,8 @@ impl Head {
 
         let hashes = [
             &sections.replies_hash.to_be_bytes()[..],
-            &program.to_be_bytes(),
-            &(!program).to_be_bytes(),
+            &build_version.to_be_bytes(),
+            &(!build_version).to_be_bytes(),
         ];
         write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
 
@@ -227,6 +229,7 @@ impl Head {
             1 => Some(hash),
             _ => return Err(damaged("the state hash flag is neither 0 nor 1")),
         };
+        // Going back would undo writes that reads on this replica have already shown.
         if applied < applied_min {
             guard!("snapshot-older-than-applied");
             return Err(RestoreError::Stale {
@@ -245,10 +248,10 @@ impl Head {
 
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
         let replies_hash = u64::from_be_bytes(read_array(&mut hashes)?);
-        let program = u32::from_be_bytes(read_array(&mut hashes)?);
+        let build_version = u32::from_be_bytes(read_array(&mut hashes)?);
         let complement = u32::from_be_bytes(read_array(&mut hashes)?);
         // A corrupt version would silently disable the state hash check.
-        if program != !complement {
+        if build_version != !complement {
             return Err(damaged("the build's service version cannot be read"));
         }
 
@@ -285,7 +288,7 @@ impl Head {
         Ok(Self {
             sections,
             hash,
-            build_version: program,
+            build_version,
         })
     }
 }
@@ -365,11 +368,14 @@ pub(super) fn read_service(
     let mut blocks = BlockReader::new(from);
     let restored = catch(|| scope::provide(tables, || service.restore_from(&mut blocks)));
     let restored = restored.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
+    // A failed read is the cause of whatever the service has reported, so it goes first.
     if let Some(error) = blocks.error {
         return Err(read_error(&error));
     }
     restored.map_err(RestoreError::Service)?;
 
+    // Unread bytes mean that `restore` and `view` disagree about the format, so the state can't be
+    // trusted even though the service reported success.
     let mut probe = [0];
     let unread = blocks
         .read(&mut probe)

@@ -195,6 +195,7 @@ impl DiskStorage {
         group: GroupId,
         node: NodeId,
     ) -> Result<Option<(Identity, Stored, DiskWal)>, StorageError> {
+        // Nothing is written, so the seed is irrelevant.
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
         let open_copy = |manifest: &Path| Manifest::open_copy(files, manifest);
         let Some(mut store) = Self::open_with(path, group, node, &config, open_copy)? else {
@@ -257,6 +258,9 @@ impl DiskStorage {
                 "the store's manifest, which contains its identity, is missing".to_owned(),
             )
         };
+        // Taking a used store for an empty one would discard its vote and its entries. And `create`
+        // syncs the manifest's directory before the first segment, so no crash leaves a segment
+        // without it.
         if guard!("store-used-without-identity", !is_incomplete)
             || guard!("store-without-manifest", !has_manifest)
         {
@@ -304,6 +308,7 @@ impl DiskStorage {
         // A segment without the manifest's directory would count as corruption.
         files.sync_directory(path)?;
 
+        // An interrupted creation may have left a segment with another boot id and salt.
         for number in list_segments(files, path)? {
             remove_segment(files, path, number)?;
         }
@@ -324,6 +329,8 @@ impl DiskStorage {
             next: store.next_batch,
             summary: store.contents.summary(false),
         };
+        // This write creates the store, so it comes last. After a crash before it, `open` finds no
+        // identity and the node starts over.
         store.manifest.initialize(
             &store.identity,
             FIRST_SEGMENT,
@@ -331,6 +338,11 @@ impl DiskStorage {
             &safe_point,
         )?;
         files.sync_directory(&manifest_path(path))?;
+        tracing::debug!(
+            path = %path.display(),
+            member = %store.identity.member,
+            "created the store"
+        );
         Ok(store)
     }
 
@@ -376,8 +388,14 @@ impl DiskStorage {
             .open_segment(last, bookmarked, SegmentRole::Last)?
             .ok_or_else(missing)?;
         let mut end = self.replay_records(&header, &mut cursor, 0, &mut replay)?;
+        // The replay stops at the first batch that it can't read, which is either a torn write or
+        // damage. Only what follows can tell. Suppose that batch 8 is unreadable and batch 9 is
+        // intact. If 9 says that 8 was persisted, 8 is damaged and has to be repaired. If they were
+        // written for the same sync and nothing vouches for them, both are dropped.
         let remainder = scan_remainder(&mut cursor, header.salt, end)?;
-        // A header that had to be reconstructed has `first_batch` 0.
+        // Neither the header (a reconstructed one has `first_batch` 0) nor any batch is readable.
+        // That can't be a torn write, because the segment was persisted before it was listed, and
+        // it may have held a vote.
         if end <= SEGMENT_HEADER_LEN as u64 && remainder.batches_end == 0 && header.first_batch == 0
         {
             guard!("wal-last-segment-blank");
@@ -403,19 +421,23 @@ impl DiskStorage {
         // An unreadable page must not be mistaken for a torn write.
         cursor.check_readable_from(end)?;
         let mut tail = Cursor::open(self.files(), &self.path, last, end..u64::MAX)?;
+        // Old records in a recycled file are invalid too, but they have another salt. Only an
+        // invalid record with our salt is worth a warning.
         let has_record_header = tail.record_end(header.salt)? > end;
         let has_invalid_record =
             !tail.is_header_blank()? && tail.read_record_if(header.salt, |_| true)?.is_none();
         let mut unlisted = self.find_unlisted_segments(first, last_listed)?;
+        // Segments beyond a gap that a power loss has left are dropped with the rest of the WAL.
         unlisted.extend(last + 1..=last_listed);
 
         let Replayed {
             contents,
-            next_batch: next,
+            next_batch,
         } = replay.finish(known_safe)?;
         self.contents = contents;
-        self.next_batch = next;
+        self.next_batch = next_batch;
         self.current_segment_number = last;
+        // The replay has counted entries that a later truncation or compaction removed.
         self.forget_entries_from(self.log().last() + 1);
         self.index.publish(end, &self.contents.stored().log);
 
@@ -428,19 +450,21 @@ impl DiskStorage {
             _ if guard!("wal-torn-batch", has_invalid_record) => end + RECORD_HEADER_LEN as u64,
             _ => end,
         };
+        // Suppose that batch 8 is torn and batch 9 is intact. If we left 9 there and wrote a new
+        // batch 8 of the same length, the next startup would replay the old 9 after it.
         let has_dropped_batch = remainder.batches_end > self.next_batch;
-        let leftover = if guard!("wal-whole-batch-behind-end", has_dropped_batch) || has_lost_cache
-        {
-            u64::MAX
-        } else {
-            headers_end - end
-        };
+        let bytes_to_zero =
+            if guard!("wal-whole-batch-behind-end", has_dropped_batch) || has_lost_cache {
+                u64::MAX
+            } else {
+                headers_end - end
+            };
 
         Ok(WalEnd {
             salt: header.salt,
             offset: end,
             is_torn: (has_record_header && has_invalid_record) || has_dropped_batch,
-            bytes_to_zero: leftover,
+            bytes_to_zero,
             manifest_persisted_before: safe,
             unlisted_segments: unlisted,
             has_bookmark: bookmarked.is_some(),
@@ -466,6 +490,8 @@ impl DiskStorage {
                     boot_id: self.identity.boot_id,
                     salt: 0,
                 };
+                // The index finds a segment by its distance from the first, so it can't have a
+                // hole.
                 self.index.add_segment(header, 0);
                 SEGMENT_HEADER_LEN as u64
             }
@@ -486,10 +512,17 @@ impl DiskStorage {
         replay: &mut Replay,
     ) -> Option<Extent> {
         let mut bookmark = Bookmark::read(self.files(), &self.path, self.identity.boot_id)?;
+        // Compaction may have removed segments since the bookmark was written.
         bookmark
             .segments
             .retain(|segment| segment.extent.header.number >= *segments.start());
         let covers_first = bookmark.segments.first()?.extent.header.number == *segments.start();
+        // We can only skip segments that the bookmark describes, so it must include the oldest one.
+        // It doesn't if the process died before the manifest had recorded that segment's removal.
+        if !covers_first {
+            return None;
+        }
+
         let last = bookmark.segments.pop()?;
         let Extent { header, end } = last.extent;
         if !segments.contains(&header.number) {
@@ -499,8 +532,7 @@ impl DiskStorage {
         // The bookmark is of no use if the disk has lost the batch that it follows.
         let offsets = bookmark.last_batch_offset..end;
         let mut cursor = Cursor::open(self.files(), &self.path, header.number, offsets).ok()?;
-        let is_bookmarked_batch =
-            |number: u64| number.wrapping_add(1) == bookmark.next_batch && covers_first;
+        let is_bookmarked_batch = |number: u64| number.wrapping_add(1) == bookmark.next_batch;
         if cursor
             .read_record_if(header.salt, is_bookmarked_batch)
             .ok()?
@@ -595,6 +627,7 @@ impl DiskStorage {
         loop {
             let next = replay.next_batch().max(header.first_batch);
             let record = match cursor.read_record_if(header.salt, |number| number == next)? {
+                // The batch was persisted, so this is damage rather than the end of the WAL.
                 None if next < safe => cursor.find_next_record(header.salt)?,
                 record => record,
             };
@@ -603,6 +636,8 @@ impl DiskStorage {
             let is_marker = record.number == SAFETY_MARKER;
             let position = record.sequence_position();
             let len = record.len() as u64;
+            // Neither a batch that we have already replayed nor a marker that only confirms what we
+            // have adds anything.
             if guard!("wal-record-out-of-order", position < next) || (is_marker && position == next)
             {
                 continue;
@@ -621,6 +656,7 @@ impl DiskStorage {
                     last = position - 1,
                     "WAL batches are missing or do not match their checksums"
                 );
+                // A reader can't scan across the lost batches to reach the ones after them.
                 self.index.force_next_seek_point();
             }
 
@@ -641,6 +677,7 @@ impl DiskStorage {
     fn evict_unwritten(&self) -> Result<(), StorageError> {
         let last = self.manifest.number(ManifestKey::Last)?;
         let first = match self.manifest.writer()? {
+            // A sync has failed, and it could have been that of any segment.
             Writer::LOST => self.manifest.number(ManifestKey::First)?,
             // The last process may have run with syncs.
             Writer::NONE if self.safety() == Safety::Written => last,
@@ -653,11 +690,11 @@ impl DiskStorage {
         self.evict_unwritten()?;
         let WalEnd {
             salt,
-            offset: at,
+            offset,
             is_torn,
-            bytes_to_zero: leftover,
-            manifest_persisted_before: safe,
-            unlisted_segments: unlisted,
+            bytes_to_zero,
+            manifest_persisted_before,
+            unlisted_segments,
             has_bookmark,
         } = self.replay_wal()?;
 
@@ -671,6 +708,8 @@ impl DiskStorage {
                  not vote, and will rejoin as a new member when it hears a leader"
             );
         }
+        // The last process may have left batches only in the page cache, and the manifest is about
+        // to say that they are on disk.
         if !self.is_always_synced() {
             self.sync_segments()?;
         }
@@ -678,12 +717,13 @@ impl DiskStorage {
         // A stale bookmark may cover lost batches, whose numbers and offsets we will reuse.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
             guard!("bookmark-stale");
+            tracing::debug!("removing an unusable bookmark, after reading the whole WAL");
             remove_file(self.files(), &bookmark_path(&self.path))?;
         }
 
         self.persisted_before = self.next_batch;
         self.wal_persisted_before = self.next_batch;
-        if self.persisted_before > safe {
+        if self.persisted_before > manifest_persisted_before {
             self.record_safe_point()?;
         }
 
@@ -692,6 +732,7 @@ impl DiskStorage {
         self.manifest.sync()?;
         self.note_manifest_is_current();
 
+        // Batches at the end may have been lost, so readers need a seek point for the next one.
         self.index.force_next_seek_point();
         if is_torn {
             tracing::warn!(
@@ -706,16 +747,17 @@ impl DiskStorage {
         let current = Segment::resume(
             &segment_path(&self.path, self.current_segment_number),
             salt,
-            at,
-            leftover,
+            offset,
+            bytes_to_zero,
             &self.config,
         )?;
         verify!(
-            self.has_batch_from(at, salt) != Ok(true),
+            self.has_batch_from(offset, salt) != Ok(true),
             "no batch from an earlier process remains after the end"
         );
 
-        for number in unlisted {
+        for number in unlisted_segments {
+            tracing::debug!(segment = number, "removing a leftover WAL segment");
             remove_segment(self.files(), &self.path, number)?;
         }
         // Without syncs, a power loss may undo the spare's rename but keep the batches written to
@@ -725,6 +767,8 @@ impl DiskStorage {
         // A power loss must not bring back the removed files either.
         self.files().sync_directory(&self.path)?;
 
+        // This must precede the first new batch. If the node acknowledged an unsynced batch while
+        // the manifest still had the clean mark, a power loss would go unnoticed.
         if !self.is_always_synced() {
             self.record_synced(match self.safety() {
                 Safety::Written => Writer::current(self.files())?,
@@ -734,6 +778,16 @@ impl DiskStorage {
 
         self.current = Some(current);
         space::restore_ballast(self.files(), &self.path);
+        tracing::debug!(
+            segments = ?self.segments(),
+            next_batch = self.next_batch,
+            term = self.contents.stored().hard_state.term,
+            compacted = self.log().base().0,
+            last = self.log().last(),
+            has_bookmark,
+            may_have_lost_writes = self.may_have_lost_writes,
+            "loaded the WAL"
+        );
         Ok(self.loaded())
     }
 
@@ -948,6 +1002,8 @@ impl DiskStorage {
     }
 
     fn write_marker(&mut self) -> Result<(), StorageError> {
+        // Either a record already says which batches are persisted, or the next batch has been
+        // appended where the marker would go.
         if self.wal_persisted_before == self.persisted_before
             || self.persisted_before != self.next_batch
         {
@@ -969,8 +1025,8 @@ impl DiskStorage {
         let has_new_revision = self.manifest_revision != self.contents.position().revision;
         let has_new_batches = self.safety() == Safety::Synced
             && self.manifest_persisted_before < self.persisted_before;
-        let is_stale = has_new_revision || has_new_batches;
-        if is_stale
+        let is_outdated = has_new_revision || has_new_batches;
+        if is_outdated
             && !guard!(
                 "wal-register-before-sync",
                 self.persisted_before != self.next_batch
@@ -1007,6 +1063,8 @@ impl DiskStorage {
             &self.contents.summary(true),
         )?;
         segment.persist()?;
+        // Syncing a file doesn't sync its name. A power loss could otherwise leave a manifest that
+        // lists a missing last segment, and the node would have lost its vote.
         if self.safety() == Safety::Synced && !mutated!(SegmentNameUnsynced) {
             self.files().sync_directory(&self.path)?;
         }
@@ -1018,6 +1076,8 @@ impl DiskStorage {
     }
 
     fn roll_segment(&mut self) -> Result<(), StorageError> {
+        // Later syncs only cover the new segment, whose first batch will claim that all earlier
+        // ones are persisted.
         self.current_mut().persist()?;
         self.publish();
         self.adapt_to_free_space()?;
@@ -1042,6 +1102,12 @@ impl DiskStorage {
         self.last_revision_end = 0;
         self.current_segment_number += 1;
         self.current_highest_index = 0;
+        tracing::debug!(
+            segment = self.current_segment_number,
+            first_batch = header.first_batch,
+            last = self.log().last(),
+            "started a WAL segment"
+        );
         Ok(())
     }
 
@@ -1054,7 +1120,7 @@ impl DiskStorage {
     ///
     /// All batches must be published.
     fn write_bookmark(&mut self) -> Result<(), StorageError> {
-        let Some(last_at) = self.bookmark_due.take() else {
+        let Some(last_batch_offset) = self.bookmark_due.take() else {
             return Ok(());
         };
 
@@ -1077,7 +1143,7 @@ impl DiskStorage {
             });
         let bookmark = Bookmark {
             next_batch: self.next_batch,
-            last_batch_offset: last_at,
+            last_batch_offset,
             segments: segments.collect(),
             seek_points,
             summary,
@@ -1088,6 +1154,7 @@ impl DiskStorage {
         let boot_id = self.identity.boot_id;
         let previous_write = self.bookmark_task.take();
         let write = move || {
+            // Both writes use the same temporary file.
             if let Some(previous_write) = previous_write {
                 _ = previous_write.join();
             }
@@ -1102,6 +1169,7 @@ impl DiskStorage {
     ///
     /// All batches must be persisted.
     fn remove_compacted(&mut self) -> Result<(), StorageError> {
+        // Report a failed removal even if there is nothing new to remove.
         if self.removal_task.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removal_task.take())?;
         }
@@ -1111,6 +1179,7 @@ impl DiskStorage {
         );
 
         let base = self.log().base().0;
+        // Only a prefix can go, because the manifest lists the segments as a range.
         let count = self
             .sealed
             .iter()
@@ -1125,6 +1194,8 @@ impl DiskStorage {
             .drain(..count)
             .map(|sealed| sealed.number)
             .collect();
+        // This must precede the removal. A reader whose file disappears reports damage unless the
+        // index has already dropped that segment.
         self.index.remove_segments(count);
         let remaining = self.segments();
         let first = *remaining.start();
@@ -1134,6 +1205,13 @@ impl DiskStorage {
                 .first_and_last_segments()
                 .is_some_and(|(oldest, _)| oldest.header.number == first),
             "readers see exactly the remaining segments"
+        );
+
+        tracing::debug!(
+            count,
+            compacted = base,
+            ?remaining,
+            "removing compacted WAL segments"
         );
 
         // Chain onto any earlier removal, because an idle node has no later sync to retry from.
@@ -1200,6 +1278,7 @@ impl DiskStorage {
         let config = self.config.clone();
         let directory = self.path.clone();
         let prepare = move || {
+            // On a nearly full disk, slower syncs are better than running out of space.
             let len = if space::can_preallocate(config.files(), &directory, len) {
                 len
             } else {
@@ -1219,6 +1298,7 @@ impl DiskStorage {
 
     /// Buffers `batch`, first starting a new segment or repeating the summary if necessary.
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
+        // Only whole segments can be deleted, so a damaged one must not receive any more entries.
         if batch.isolates_damage || self.current_mut().len() >= self.config.segment_bytes() {
             self.roll_segment()?;
         }
@@ -1235,12 +1315,21 @@ impl DiskStorage {
         self.next_batch += 1;
 
         self.apply(batch, offset);
+        // The bookmark is written after the next sync, and describes the WAL as of that sync. So it
+        // has to follow any later batch of the same group.
         if batch.follows_checkpoint || self.bookmark_due.is_some() {
             self.bookmark_due = Some(offset);
         }
+        // A group's only member continues after a power loss with whatever it has. Suppose that it
+        // adds a second member and then loses that entry: it would carry on alone, beside a member
+        // that has joined. So such a batch is synced under any policy.
         if batch.is_by_sole_member && (self.may_have_lost_writes || !self.is_always_synced()) {
             self.may_have_lost_writes = false;
             self.sync_to_disk(self.writer)?;
+            tracing::debug!(
+                last = self.log().last(),
+                "synced the WAL as the group's only member"
+            );
         }
         self.preallocate_next_segment()
     }
@@ -1252,6 +1341,8 @@ impl DiskStorage {
         self.contents.apply(batch);
         if self.contents.position().revision != revision {
             self.last_revision_end = end;
+            // Keep an earlier due offset, or a steady stream of revisions would postpone the
+            // summary forever.
             self.summary_due.get_or_insert(end + SUMMARY_DISTANCE);
         }
 
@@ -1266,6 +1357,8 @@ impl DiskStorage {
         if batch.records.is_empty() {
             return;
         }
+        // A repair rewrites entries in the middle of the log. The later ones are still valid, and
+        // their segments must stay.
         if !guard!("wal-repair-replaces-nothing", batch.is_repair) {
             self.forget_entries_from(batch.first);
         }
@@ -1338,11 +1431,12 @@ impl Drop for DiskStorage {
                 // Snapshots and tables are always synced, so only the WAL is left.
                 Safety::Written => self.sync_to_disk(Writer::NONE),
             };
-            if let Err(error) = closed {
-                tracing::warn!(
+            match closed {
+                Ok(()) => tracing::debug!(last = self.log().last(), "closed the store cleanly"),
+                Err(error) => tracing::warn!(
                     %error,
                     "the store was not closed cleanly; the next start treats it like a crash"
-                );
+                ),
             }
             _ = self.removal_task.take().map(Task::join);
         }
@@ -1370,16 +1464,16 @@ fn scan_remainder(
         cursor.limit_to(mark);
     }
 
-    let mut claimed_safe = 0;
-    let mut written = 0;
+    let mut claimed_persisted_before = 0;
+    let mut batches_end = 0;
     while let Some(record) = cursor.find_next_record(salt)? {
-        claimed_safe = claimed_safe.max(record.persisted_before);
+        claimed_persisted_before = claimed_persisted_before.max(record.persisted_before);
         // A safety marker's number wraps to 0, so it doesn't count.
-        written = written.max(record.number.wrapping_add(1));
+        batches_end = batches_end.max(record.number.wrapping_add(1));
     }
     Ok(Remainder {
-        claimed_persisted_before: claimed_safe,
-        batches_end: written,
+        claimed_persisted_before,
+        batches_end,
     })
 }
 
@@ -1403,6 +1497,8 @@ fn remove_segments(
 
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
+    // A huge batch can make a segment far larger than usual, and recycling it would keep that space
+    // forever.
     let is_reusable = size.is_ok_and(|size| size / 2 <= segment::file_len(config));
     if is_reusable && space::can_preallocate(files, path, config.segment_bytes()) {
         files.rename(&file, &spare_path(path)).map_err(io_error)

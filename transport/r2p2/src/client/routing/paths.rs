@@ -152,6 +152,9 @@ impl Paths {
         self.is_confirmed = false;
         self.expedite_nat_probes();
         if config.can_probe_multicast() {
+            if self.unreached != config.nodes {
+                tracing::debug!("sending unicast copies until the nodes answer a multicast probe");
+            }
             self.unanswered_nodes.clear();
             self.unreached.clone_from(&config.nodes);
         }
@@ -159,6 +162,7 @@ impl Paths {
 
     /// A NAT may have dropped our mapping.
     pub(crate) fn expedite_nat_probes(&mut self) {
+        // Every timeout calls this, so keep a minimum interval.
         self.next_nat_probe_at = self
             .next_nat_probe_at
             .min(self.last_nat_probe_at + MULTICAST_PROBE_INTERVAL);
@@ -183,6 +187,8 @@ impl Paths {
     }
 
     pub(crate) fn warn_if_unreached(&mut self, node: Address) {
+        // The node has just replied, so it is up. Without that, we would blame multicast for every
+        // node that is down.
         if self.is_confirmed && !self.has_warned && self.unreached.contains(&node) {
             self.has_warned = true;
             tracing::warn!(%node, "multicast does not reach this node; sending it unicast copies");
