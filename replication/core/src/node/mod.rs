@@ -220,6 +220,8 @@ impl Node {
                 (restored, State::Running)
             }
         } else {
+            // The node has to talk to the members to repair its log, but Raft must not run on a
+            // partial one. It could vote for a candidate that is missing a committed entry.
             let interim = restoration.placeholder();
             let repair = Repair::new(config, restoration, &mut out)?;
             (interim, State::Repairing(Box::new(repair)))
@@ -234,6 +236,7 @@ impl Node {
     /// Returns the next output, or [`Output::Timeout`] if there is nothing to do.
     pub fn poll_output(&mut self, now: Instant) -> Output {
         loop {
+            // Before checking for a stop, because the Stop is an output too.
             if let Some(output) = self.parts.out.pop() {
                 return output;
             }
@@ -357,6 +360,8 @@ impl Node {
             return;
         }
 
+        // After a pause of this process, the socket holds requests that the group may have executed
+        // long ago. If we reported them in ForwardIds, the leader could order them again.
         if now >= arrived + STALE_REQUEST_AGE {
             self.parts.follower.mark_lagging(now);
         }
@@ -392,6 +397,8 @@ impl Node {
             parts.peers.report_misdirected(misdirected);
         }
 
+        // The leader compares this count with the requests that it misses, to tell overload from
+        // deafness. Unicast copies reach even a deaf leader, so they must not count.
         let is_sent_to_all_nodes = via == Via::Group || parts.config.unicast;
         if is_sent_to_all_nodes && (is_new || Intake::is_fragment_for_log(packet)) {
             parts.out.counters_mut().client_packets_for_all += 1;
@@ -439,6 +446,7 @@ impl Node {
             (Received::Aggregator(term, message), State::Running) => {
                 messages::handle_aggregator(parts, term, message)
             }
+            // Entries may have been waiting only for the leader to accept this process.
             (Received::PeerHelloAck, State::Running) => {
                 parts
                     .follower
@@ -452,6 +460,8 @@ impl Node {
             (Received::Member(..) | Received::Aggregator(..), _) => {
                 parts.out.counters_mut().peer_messages_ignored_unexpected += 1
             }
+            // On a slow link, heartbeats queue behind the fragments of a large message, so each
+            // fragment counts as a sign of life.
             (Received::Fragment, _) => {
                 if let Some(member) = parts.peers.member_at(from) {
                     parts

@@ -162,6 +162,8 @@ impl Parts {
 
     /// Loads the stored snapshot, state hashes, settings and membership into the parts.
     fn load_stored_state(&mut self, stored: Stored, wal: WalTracker) {
+        // The WAL doesn't know this snapshot yet, for example because we crashed right after
+        // receiving it. As after an install, acknowledge nothing until it does.
         if let Some((info, _)) = &stored.snapshot
             && stored.log.is_replaced_by((info.index, info.term))
         {
@@ -169,6 +171,8 @@ impl Parts {
         }
 
         let log = self.replica.raft().log();
+        // Check the whole log now rather than during the replay, so that a wrong build stops before
+        // it has voted or written anything.
         let is_compatible = self.execution.can_execute_all(log, &mut self.out);
         if self.is_log_complete {
             self.execution
@@ -227,6 +231,8 @@ impl Parts {
 
     /// Processes Raft's output: new entries, messages, and changes of settings, role or membership.
     pub(super) fn process_raft_output(&mut self) {
+        // Store before translating. A vote is held back only if its term is already queued for the
+        // disk.
         let mut messages = self.replica.store(
             self.now,
             &mut self.bodies,
@@ -254,6 +260,8 @@ impl Parts {
                 leader.replicator_mut().schedule_probe(to, prev)
             }
             (Duty::Heartbeat, Some(leader)) => leader.replicator_mut().schedule_heartbeat(),
+            // A node that has just won has no `Leader` yet. That will schedule its own probes and
+            // heartbeat.
             (Duty::Probe { .. } | Duty::Heartbeat, None) => {}
             (Duty::Acknowledge, _) => self.follower.schedule_ack(),
             (Duty::AnswerHeartbeat, _) => self.follower.schedule_heartbeat_ack(),
@@ -312,6 +320,8 @@ impl Parts {
 
         if let Some(leader) = self.leader.take() {
             self.time.step_down(now, previous.term, leader.time(now));
+            // If we were deposed during a pause, only we know how long it lasted. We'll tolerate as
+            // much from our successor, which may be just as busy.
             self.election
                 .record_stall_as_leader(now.since(self.next_tick));
         }
@@ -321,6 +331,8 @@ impl Parts {
             if raft.term() > 1 {
                 self.retried_reads.record_takeover(now);
             }
+            // Followers keep bodies for longer than a leader may order them. Drop those before
+            // `Leader::new` queues the rest, so that a retransmission can take their place.
             let is_leader = true;
             self.bodies.expire(now, is_leader, &mut self.out);
             let time = self.time.become_leader(now, raft.log(), applied);
@@ -339,6 +351,7 @@ impl Parts {
             }
         }
 
+        // A new leader must know about the downloads that began under its predecessor.
         self.sync_holds();
         self.intake.set_acknowledging(self.should_ack_handshakes());
     }

@@ -125,6 +125,8 @@ impl ChangePlanner<'_> {
             )),
             AdminCommand::Remove(node) => {
                 let node = parse_node_id(node)?;
+                // An uncommitted removal can still be overwritten, so it's too early to report
+                // success.
                 let committed = raft.committed_membership();
                 let is_removed =
                     committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
@@ -278,6 +280,7 @@ impl ChangePlanner<'_> {
             if !join && !latest.awaited.contains(&node) {
                 return Err(ChangeError::NotListed(node).into());
             }
+            // A late copy of the process's request must not undo a `remove`.
             let was_removed_since = latest.removed.get(&node) > Some(&last_incarnation);
             if boot_id != UNCLAIMED && guard!("join-after-removal", was_removed_since) {
                 return Err(ChangeError::Outdated(node).into());
@@ -291,6 +294,8 @@ impl ChangePlanner<'_> {
         if boot_id == UNCLAIMED && member.addresses != addresses {
             Err(ChangeError::AlreadyMember(id).into())
         } else if boot_id == UNCLAIMED || member_boot_id == Some(boot_id) {
+            // The process may use the identity only once it's committed. Otherwise a deposed leader
+            // and its successor could give it to two processes.
             match self.raft().committed_membership().get(id) {
                 Some(_) => Ok(Change::Admitted(id)),
                 None => Ok(Change::None),
@@ -299,6 +304,7 @@ impl ChangePlanner<'_> {
             "join-over-later-incarnation",
             id.incarnation() > last_incarnation
         ) {
+            // A late request from an earlier process must not evict its replacement.
             Err(ChangeError::Outdated(node).into())
         } else if member_boot_id == Some(UNCLAIMED) {
             // No process has used this identity yet, so there are no promises to break.
@@ -308,6 +314,8 @@ impl ChangePlanner<'_> {
             self.propose_membership(&next)
         } else {
             self.check_can_replace(id, applicant)?;
+            // Until the node is added again, the remaining members would all look ready, and an
+            // operator might stop the next one. Listing it as awaited prevents that.
             self.propose_membership(&latest.without(node)?.with_awaited([node]))
         }
     }
@@ -444,6 +452,8 @@ impl ChangePlanner<'_> {
             .chain([self.config.me])
             .collect();
 
+        // The entry takes effect when it's appended. If its voters had no live quorum, the group
+        // could neither commit it nor undo it.
         if !next.is_quorum(|id| responsive.contains(&id)) {
             // The error names the member being removed, or this node if there is none.
             let members = &self.raft().membership().members;

@@ -30,6 +30,8 @@ pub(crate) fn apply_change(
         Change::StepDown(successor) => {
             transfer_leadership(parts, successor);
             parts.leave_fast_path();
+            // Nothing is removed yet. The error makes the caller repeat the command on the next
+            // leader.
             return Err(CommandError::NotNow);
         }
         Change::Recover(record) => recover_as_sole_member(parts, record),
@@ -97,6 +99,7 @@ pub(super) fn propose_leader_entries(parts: &mut Parts) {
             .time
             .begin_timeline(parts.now, leader, parts.replica.raft().log());
     }
+    // Each tick checks this too, but a new leader orders nothing until it's done.
     if !parts.time.knows_time_of_day() {
         check_time_of_day(parts);
     }
@@ -130,6 +133,7 @@ pub(super) fn propose_tick_entry(parts: &mut Parts, demand: TickDemand) -> bool 
     if is_accepted {
         parts.out.counters_mut().tick_entries_proposed += 1;
     } else if let Some(leader) = &mut parts.leader {
+        // `next_tick_entry` may have reserved a slot in a replier's queue.
         let entry_index = parts.replica.raft().log().last() + 1;
         leader.orderer_mut().retract(entry_index);
     }

@@ -29,6 +29,8 @@ use crate::node::roles::time::TickDemand;
 
 /// Queues a request's reads, with a congestion mark based on the local backlog.
 pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
+    // A direct read bypasses the ordering queue, so its short wait must not suggest that this queue
+    // has drained.
     let overtakes_writes = parts
         .leader
         .as_ref()
@@ -128,6 +130,8 @@ pub(super) fn handle_round(parts: &mut Parts, from: MemberId, term: Term, messag
 /// On the leader, handles a follower's confirmation of a round and its query for a read index.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &ReadAck) {
     let cx = context!(parts);
+    // Rounds are numbered from 1 in each term, so a late confirmation from an earlier term could
+    // pass for one of the current round.
     let is_other_term = guard!("confirmation-of-other-term", term != cx.raft.term());
     let leader = match &mut parts.leader {
         Some(leader) if !is_other_term => leader,

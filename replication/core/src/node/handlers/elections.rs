@@ -11,6 +11,8 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
         leader.replicator_mut().record_exit(member);
+        // The follower may have died before it sent the replies that it owed. Send them now,
+        // instead of letting their clients time out.
         leader.inherit_replies_from(parts.now, member, raft.log(), parts.out.cluster());
         parts.time.on_node_failure(raft.log().last());
     } else if raft.leader() == Some(member) {
@@ -23,6 +25,8 @@ pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
         parts
             .election
             .suspect_leader(parts.now, reason, &mut parts.replica, &mut parts.out);
+    // Answer before campaigning. A follower that noticed the failure a moment earlier is already
+    // collecting pre-votes, and should win rather than meet a rival.
     for (from, term, vote) in rejected {
         handle_vote(parts, from, term, &vote);
     }

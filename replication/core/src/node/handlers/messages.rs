@@ -45,6 +45,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
     }
 
     let cx = context!(parts);
+    // A message for the leader of another term falls through to the last arm, even if we lead now.
     let leader = if is_current_term {
         parts.leader.as_mut()
     } else {
@@ -176,6 +177,8 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
     {
         parts.step(|raft| raft.step_heartbeat(from, term));
     } else {
+        // Stepping Raft would queue the reply that we want to save. Its timer must still restart,
+        // because Raft grants votes once that expires.
         parts.replica.reset_election_timer();
     }
 
@@ -262,6 +265,8 @@ fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
         replication::admit_request(parts, &mut ClientRequest::without_deadline(now, head, body));
         return;
     }
+    // The client's own copy may have been ordered while the fetch was under way. No session would
+    // filter out a second entry, so a sessionless write would be executed twice.
     if guard!(
         "fetched-request-was-ordered",
         parts.bodies.was_ordered(now, &head)

@@ -104,6 +104,8 @@ pub(super) fn admit_request(parts: &mut Parts, request: &mut ClientRequest) -> b
         &mut parts.bodies,
         context!(parts),
     );
+    // An Append should follow now, so we may suspect a silent leader sooner. A request that is
+    // already in the log causes no Append, and must not count.
     if parts.leader.is_none()
         && (queued.is_some() || parts.bodies.unordered().contains(&request.head.identity))
     {
@@ -122,6 +124,8 @@ pub(super) fn enqueue_request(parts: &mut Parts, queued: Option<Queued>, source:
             .push(queued, source == RequestSource::Follower);
     }
 
+    // The entry may have overtaken the client's multicast, and then its Append is waiting for this
+    // body.
     let was_missing = parts.bodies.stop_fetching(&queued.identity);
     if was_missing {
         retry_pending_appends(parts);
@@ -154,6 +158,8 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
             .dispatch(limit, snapshots, &mut parts.bodies, cx);
     }
 
+    // After the entries, because the applier works in order. A read only needs the entry at its
+    // read index to be queued ahead of it, and needn't wait for that entry's completion.
     let reads = parts.reads.dispatch(parts.execution.dispatched(), cx.out);
     parts.execution.end_round(cx.now, reads);
     if !parts.retried_reads.is_empty() {
@@ -163,6 +169,8 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
     }
 
     parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
+    // One WAL batch, and so one sync, covers all of the above. The Appends don't wait for it, so
+    // the followers' disks work at the same time as the leader's.
     persist(parts);
     parts.has_work |= parts
         .log_reader
@@ -206,6 +214,8 @@ fn run_slow_path(parts: &mut Parts) {
 fn is_steady(parts: &Parts) -> bool {
     let raft = parts.raft();
     let log = raft.log();
+    // The fast path wouldn't notice the commit of such an entry, which can complete the cluster id,
+    // remove a member or allow the next step of a change.
     let is_config_committed = log.settings_since().max(log.membership_since()) <= raft.commit();
     let is_replayed = parts.execution.is_verified() && parts.execution.applied() + 1 >= log.first();
     let is_role_steady = match &parts.leader {
@@ -252,6 +262,7 @@ fn order_pending_requests(parts: &mut Parts) {
     while let Some(leader) = &parts.leader
         && leader.pending_requests() > 0
     {
+        // `is_steady` has checked `can_order`, and nothing on the fast path changes its result.
         let may_order = parts.steady_deadline.is_some() || can_order(parts);
         let Some(leader) = &mut parts.leader else {
             return;
@@ -260,6 +271,8 @@ fn order_pending_requests(parts: &mut Parts) {
         leader
             .orderer_mut()
             .drop_unorderable(&mut parts.intake, &mut parts.bodies, cx);
+        // Only after the cleanup, so that requests are refused in time even while we can't order
+        // any.
         if !may_order {
             return;
         }
@@ -297,6 +310,8 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, appen
     parts.follower.record_arrival(&append, is_full);
     append_entries(parts, from, append);
 
+    // This Append may have filled a gap. Whatever is still missing needs a timer, and those are set
+    // on the slow path.
     if parts.follower.has_pending() || parts.bodies.missing_count() > 0 {
         retry_pending_appends(parts);
         parts.leave_fast_path();
@@ -315,12 +330,16 @@ pub(super) fn try_follow_leader(parts: &mut Parts, from: MemberId, term: Term) -
     {
         return false;
     }
+    // Raft elects one leader per term, so this takes a forged message or a voter that has forgotten
+    // its vote.
     if term == current_term && parts.leader.is_some() {
         guard!("second-leader-of-term");
         parts.out.counters_mut().peer_messages_ignored_unexpected += 1;
         return false;
     }
 
+    // An Append may wait in our buffer for a long time before Raft sees it. A synthetic heartbeat
+    // makes Raft adopt the term and the leader now.
     if term != current_term || parts.raft().leader() != Some(from) {
         parts.step(|raft| raft.step_heartbeat(from, term));
     }
@@ -329,6 +348,8 @@ pub(super) fn try_follow_leader(parts: &mut Parts, from: MemberId, term: Term) -
         term < current_term && parts.raft().leader() == Some(from)
     );
 
+    // Comparing the sender isn't enough. Our leader may have led an earlier term too, and its late
+    // Appends from then may carry entries that it has since replaced.
     let is_accepted = term >= current_term && parts.raft().leader() == Some(from);
     if is_accepted {
         parts.peers.record_leader_contact(parts.now);
@@ -346,6 +367,8 @@ pub(super) fn retry_pending_appends(parts: &mut Parts) {
     };
     while let Some(append) = parts.follower.take_ready(parts.replica.raft()) {
         if !append_entries(parts, leader, append) {
+            // The Append may be back in the buffer, waiting for a body, and we'd take it again
+            // forever.
             break;
         }
     }
@@ -431,10 +454,13 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
             .follower
             .commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
     }
+    // Until now, our acknowledgements have reported index 0. The entries may have been persisted in
+    // an earlier term, so the branch above doesn't cover this.
     if !was_term_safe && parts.replica.is_term_persisted() {
         parts.follower.schedule_ack();
     }
 
+    // A member may have exposed our store as stale while a vote was waiting for the disk.
     let may_promise = parts.peers.stale_store().is_none();
     parts.replica.release_promises(may_promise, &mut parts.out);
 }
@@ -455,6 +481,8 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
         "ack-of-earlier-term",
         term < current_term && parts.leader.is_some()
     );
+    // We may have led that term too, and have other entries at those indexes by now. Counting the
+    // acknowledgement could commit an entry that the follower doesn't have.
     if term < current_term {
         return;
     }
@@ -468,9 +496,12 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     };
 
     parts.step(|raft| raft.step_ack(from, term, &raft_ack));
+    // Raft stops probing only when the match index grows, which it never does in an idle group.
     if ack.reject.is_none() {
         parts.replica.confirm_match(from, ack.matched);
     }
+    // Raft sends one probe and waits for its answer. If either is lost, only a heartbeat reply
+    // makes it send another.
     if ack.heartbeat
         && let Some((_, is_replicating)) = parts.raft().peer_progress(from)
         && !is_replicating
@@ -484,6 +515,8 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     let is_in_step = leader
         .replicator_mut()
         .follow_up_on_ack(from, ack, context!(parts));
+    // Anything else may bear on a decision of the slow path, such as whether to promote a learner
+    // or how to arm the aggregator.
     let is_routine = !ack.heartbeat
         && ack.reject.is_none()
         && is_in_step
@@ -491,6 +524,8 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     if !is_routine {
         parts.leave_fast_path();
     }
+    // Once a majority has acknowledged an entry, the remaining acknowledgements usually change
+    // nothing, and needn't cost a batch.
     parts.has_work |= parts.raft().commit() > previous_commit || has_blocked_work(parts);
 }
 
@@ -560,6 +595,7 @@ pub(crate) fn awaits_applied(parts: &Parts) -> bool {
 
 /// Records that all entries up to `index` were executed and answered at `applied_at`.
 pub(crate) fn handle_applied(parts: &mut Parts, applied_at: Instant, index: LogIndex) {
+    // Ask first, because the next line forgets the owed replies that the answer depends on.
     parts.has_work |= awaits_applied(parts);
 
     let replies_sent = parts.execution.handle_applied(applied_at, index);

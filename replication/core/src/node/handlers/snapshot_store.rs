@@ -81,6 +81,8 @@ pub(crate) fn handle_event(parts: &mut Parts, event: SnapshotStoreEvent) {
         }
         SnapshotStoreEvent::Installed(info) => {
             parts.execution.handle_installed(info.index);
+            // After a panic, the service restarts from an earlier snapshot, and the applied index
+            // must not go back with it.
             if info.index > parts.execution.applied() {
                 replication::handle_applied(parts, now, info.index);
             }
@@ -171,6 +173,9 @@ fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
         "install-untrusted-snapshot",
         !raft.is_leader() && index > raft.commit() && !is_usable
     );
+    // During the download, we may have been elected or have caught up from the log, which must then
+    // stay. A diverged node can still use a snapshot before its commit index, because
+    // `Execution::repair_state` finds it in the catalog.
     if raft.is_leader() || index <= raft.commit() || !is_usable {
         out.counters_mut().snapshots_outdated += 1;
         return;
@@ -228,6 +233,8 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
         .execution
         .install(info, parts.replica.raft().log(), out);
     parts.process_raft_output();
+    // An ordinary acknowledgement would claim that our log matches the leader's. But the snapshot
+    // may come from a later term, so the leader has to check its last entry.
     if let Some((leader, installed)) = Follower::installed_message(parts.raft()) {
         parts
             .replica
@@ -279,6 +286,8 @@ pub(super) fn repair_diverged_state(parts: &mut Parts) {
     let Some(min_index) = parts.execution.repair_state(snapshots, context!(parts)) else {
         return;
     };
+    // The operator has chosen the leader's state, and the other members may hold a different one.
+    // The transfer always adds the leader to its sources.
     let sources = if parts.execution.divergence().is_deferring() {
         &[]
     } else {
@@ -296,6 +305,7 @@ pub(super) fn tick(parts: &mut Parts) {
 
     let disk = parts.snapshots.disk();
     if let Some(hold) = parts.transfer.tick(disk, &parts.execution, cx) {
+        // Not only the source and the leader, because any member may lead when the download ends.
         for member in parts.peers.sources() {
             cx.send(member.node(), &Message::Hold(hold));
         }

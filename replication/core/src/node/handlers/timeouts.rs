@@ -123,6 +123,8 @@ fn tick(parts: &mut Parts) {
         suspect_leader(parts, SuspicionReason::Silence);
     }
 
+    // Raft campaigns by itself when its timer expires, so its clock stands still on a node with a
+    // stale store.
     if parts.peers.may_campaign(now) {
         parts.replica.step(Consensus::tick);
     }
@@ -173,6 +175,8 @@ fn tick(parts: &mut Parts) {
 fn tick_as_leader(parts: &mut Parts) {
     let now = parts.now;
     let raft = parts.replica.raft();
+    // A leader that is cut off may have a successor, so having executed its own commit index
+    // doesn't make it up to date. Its readiness expires instead.
     if let Some(leader) = &parts.leader
         && leader.has_quorum(now, raft)
     {

@@ -76,6 +76,8 @@ impl ClusterIdentity {
         if self.id.is_complete() {
             return;
         }
+        // The first leader's settings may be overwritten by a successor that chooses another id,
+        // and we would then ignore our own cluster.
         let committed = replica.raft().committed_settings().cluster;
         if committed.is_complete() {
             self.set_and_store_id(committed, replica, out);

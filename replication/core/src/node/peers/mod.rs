@@ -606,6 +606,8 @@ impl Peers {
         let (reason, last_known_batch) = match self.roster.identify_process(envelope, starts) {
             ProcessStatus::Known => return true,
             process @ (ProcessStatus::New | ProcessStatus::Started) => {
+                // Persist what we've seen. After our own restart, we must still be able to tell
+                // this process from one that has lost its data or rolled it back.
                 if process == ProcessStatus::New {
                     replica.store_boot_id(sender, envelope.boot_id);
                 }
@@ -643,6 +645,8 @@ impl Peers {
     /// Returns `false` for votes until this node's data is confirmed, and for most messages if it
     /// is stale.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
+        // Our store may have been rolled back to before a vote. Only the members can tell, so give
+        // them time to refuse us.
         if matches!(message, Message::Vote(_) | Message::VoteReply(_))
             && !self.has_confirmed_data(now)
         {
@@ -936,6 +940,8 @@ impl Peers {
         ack: PeerHelloAck,
         out: &mut Outbox,
     ) -> Received {
+        // That the member accepted our previous process says nothing about the data that this one
+        // has loaded.
         if ack.boot_id != self.config.boot_id || ack.process != self.config.process() {
             guard!("peer-hello-ack-for-other-process");
             out.counters_mut().peer_messages_ignored_process_ended += 1;

@@ -101,6 +101,8 @@ impl StaleStores {
             return true;
         };
         match message {
+            // A group with a leader can do without our data, so it's safe to rejoin as a new
+            // member.
             Message::Append(_) | Message::Heartbeat(_) => {
                 guard!("stale-store-hears-leader");
                 self.stop(outdated.proof, out);
@@ -127,6 +129,8 @@ impl StaleStores {
 
         let proof = StaleStore::RolledBack { by, stored };
         self.staleness = Some(Staleness::new(proof, cx.now));
+        // A leader can't wait to hear one, and must not go on with a log that may be missing
+        // committed entries.
         if cx.raft.is_leader() {
             guard!("stale-store-leads");
             self.stop(proof, cx.out);

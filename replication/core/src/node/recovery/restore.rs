@@ -218,6 +218,8 @@ impl Restoration {
             log.append(record);
         }
 
+        // Committed entries are never replaced and can be read back from the WAL, so a long log
+        // needn't fit in memory.
         let committed = self.confirmed_index().min(self.log().last());
         if self.log().can_compact(committed) && !mutated!(WalKeptInMemory) {
             self.restored

@@ -185,6 +185,7 @@ impl Replica {
 
         let has_conflict = first <= self.raft.log().last();
         let contains_kind = |kind| entries.iter().any(|item| item.entry.kind == kind);
+        // A truncation may remove a membership entry, which brings the previous membership back.
         let may_change_members = has_conflict || contains_kind(EntryKind::Membership);
         self.may_have_config_change |= may_change_members || contains_kind(EntryKind::Settings);
 
@@ -192,6 +193,8 @@ impl Replica {
             execution.handle_truncation(first);
             for record in self.raft.log_mut().truncate(first) {
                 out.counters_mut().entries_replaced += 1;
+                // We may hold the only copy of this request. The new leader may also have ordered
+                // it at another index, so it must be back before we build the new records.
                 bodies.put_back(record);
             }
         }
@@ -203,6 +206,8 @@ impl Replica {
         }
         self.raft.mark_stored();
 
+        // A membership counts as soon as it's appended. Waiting for its commit would be unsafe,
+        // because a restart forgets the commit index.
         if may_change_members {
             self.sync_membership();
         }
@@ -247,6 +252,7 @@ impl Replica {
                     prev: message.index,
                 });
             }
+            // A rejection promises nothing, so it needn't wait for the disk.
             MessageType::MsgAppendResponse if message.reject => {
                 let reject = Reject {
                     index: message.index,

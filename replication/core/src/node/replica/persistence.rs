@@ -233,6 +233,8 @@ impl Persistence {
 
     pub(super) fn handle_log_replaced(&mut self) {
         self.first_changed = None;
+        // The batches in flight hold entries of the old log. Their completion must not mark the
+        // same indexes of the new log as persisted.
         guard!("persisted-of-replaced-log", !self.in_flight.is_empty());
         self.in_flight.clear();
         self.await_new_base();
@@ -258,6 +260,8 @@ impl Persistence {
         message: Message,
         out: &mut Outbox,
     ) {
+        // If a vote left before it was stored, we could crash, forget it, and vote for a second
+        // candidate in the same term.
         if self.is_term_persisted() || mutated!(PromiseBeforeDisk) {
             out.send(to, term, &message);
         } else if self.held_messages.len() < HELD_MESSAGES_MAX {
@@ -313,6 +317,8 @@ impl Persistence {
         let is_repair = self.pending_repair.is_some();
         let follows_checkpoint = wal.take_new_checkpoint();
         let is_due = self.is_overdue || self.needs_new_segment || follows_checkpoint;
+        // Peer updates and hashes alone aren't worth a sync. They wait for the next batch, or until
+        // they are overdue.
         if !is_promise && !is_repair && compacted.is_none() && !is_due {
             return;
         }

@@ -232,10 +232,12 @@ impl Reads {
 
     pub(crate) fn handle_postponed(&mut self, read: DirectRead, out: &mut Outbox) {
         out.counters_mut().direct_reads_postponed += 1;
+        // The read was admitted once, so the service's current pace is no reason to drop it.
         self.needs_entry |= self.try_enqueue(read, usize::MAX, out);
     }
 
     pub(crate) fn tick(&mut self, now: Instant) {
+        // Without a leader, or if their entry never commits, reads would keep their slots forever.
         if self.counts.total() > 0 {
             let cutoff = now - self.config.timing.order_age_max;
             self.discard_if(|read| read.received < cutoff);
@@ -417,6 +419,8 @@ impl Reads {
             Some(reply.time)
         };
 
+        // The reads of a later query may have arrived after the leader chose this index, and may
+        // have to see newer writes.
         let is_answered = |asked: &&PendingQuery| {
             let is_later = asked.query.number > reply.query;
             !guard!("read-index-of-earlier-query", is_later)

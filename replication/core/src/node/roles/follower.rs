@@ -291,6 +291,7 @@ impl Follower {
         let now = cx.now;
         let raft = cx.raft;
 
+        // An empty Append takes no space, and we may need it to verify our log.
         if !append.entries.0.is_empty() && is_full {
             let accepted = count_accepted_when_full(&append, raft.log());
             if accepted < append.entries.0.len() {
@@ -302,6 +303,8 @@ impl Follower {
             append.entries.0.truncate(accepted);
         }
 
+        // Multicast can reorder Appends. Raft would reject this one, and the leader would resend
+        // entries that are probably about to arrive.
         if append.prev > raft.log().last() {
             self.mark_lagging_if_far_behind(now, append.prev, raft);
             self.buffer_append(now, raft.term(), append, cx.out);
@@ -317,6 +320,8 @@ impl Follower {
             .filter_map(|item| store_inline_body(now, item, raft.log(), bodies))
             .collect();
 
+        // Stop at the first missing body. If we acknowledged that entry, it could commit while only
+        // the leader has the body, and a crash of the leader would leave it impossible to execute.
         let available = append
             .entries
             .0
@@ -596,6 +601,7 @@ impl Follower {
     /// Commits up to the highest index announced in this term, as far as the log is known to match
     /// the leader's.
     pub(crate) fn apply_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
+        // A notice can overtake its Append, so keep the index for `finish_append` to try again.
         self.term_state.notified_commit = self.term_state.notified_commit.max(commit);
         replica.commit_by_notice(self.term_state.notified_commit);
     }
@@ -628,6 +634,7 @@ impl Follower {
             !raft.is_voter() && raft.membership().has_three_voters()
         );
 
+        // Two copies are no majority of five voters, and a learner's copy doesn't count at all.
         let is_one_of_three = raft.membership().has_three_voters()
             && (raft.is_voter() || mutated!(EarlyCommitByLearner));
         if is_one_of_three || mutated!(EarlyCommitAnySize) {
@@ -653,6 +660,8 @@ impl Follower {
             return;
         }
 
+        // The aggregator counts a simple majority of the voters in its own epoch. That needn't be a
+        // quorum of another membership, or of a joint one.
         if guard!(
             "agg-notice-of-other-epoch",
             membership.epoch != commit.epoch
@@ -899,6 +908,8 @@ impl Follower {
         // Until the term is persisted, a restart could revert us to an earlier term whose leader
         // might overwrite the acknowledged entries.
         let matched = if replica.is_term_persisted() {
+            // Beyond `verified`, our log may hold a deposed leader's entries, which this leader
+            // would mistake for its own.
             raft.verified().min(raft.persisted())
         } else {
             0
@@ -1029,6 +1040,8 @@ impl Follower {
             return false;
         }
 
+        // We already have what the leader asks for, so our Installed was lost or went to its
+        // predecessor. Without another one, it would keep sending Behind.
         if raft.commit() >= compacted_up_to {
             if let Some((leader, installed)) = Self::installed_message(raft)
                 && !guard!(
@@ -1094,6 +1107,8 @@ impl Follower {
             // A body fetched for an entry that a snapshot replaced may be too old for the leader to
             // detect as a duplicate.
             .filter(|request| !guard!("forward-id-of-ordered", request.is_ordered))
+            // A fetched copy has no deadline, so the leader would order a request that its client
+            // has abandoned.
             .filter(|request| now < request.arrival.deadline)
             // The leader may have refused it or answered from its cache. Another report would make
             // it fetch the body again.
@@ -1181,6 +1196,7 @@ fn store_inline_body(
         return None;
     }
 
+    // A corrupted body would make this replica execute a different request than the others.
     let identity = bodies.identity_of(&head, body);
     if guard!("inline-body-not-genuine", identity != head.identity) {
         return None;

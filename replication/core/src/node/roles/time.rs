@@ -302,6 +302,8 @@ impl Timekeeper {
         let extrapolated = match self.last_leader_time {
             Some(heard) if Some(heard.term) >= log.term_at(last - 1) => {
                 let elapsed = now.since(heard.received_at);
+                // Clients can't renew their sessions without a leader, so a long outage must not
+                // count in full.
                 heard.time + elapsed.min(self.config.timing.leaderless_max)
             }
             _ => Instant::ZERO,

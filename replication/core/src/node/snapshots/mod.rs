@@ -184,6 +184,8 @@ impl Snapshots {
         self.pacer.tick(now);
         self.disk.tick(now);
 
+        // Earlier snapshots may hold a diverged state. We no longer serve them, so their pins only
+        // waste space.
         let trusted_from = execution.divergence().trusted_from();
         self.catalog.unpin_before(now, trusted_from);
         self.remove_unused(now, execution, out);
@@ -378,6 +380,7 @@ impl Snapshots {
 
         self.state = State::Saving {
             progress: Progress { index, bytes: 0 },
+            // The WAL keeps growing during the save, which covers only what it holds now.
             covered: self.wal.unsaved(),
         };
         self.pacer.start(cx.now);
@@ -567,6 +570,8 @@ impl Snapshots {
             return None;
         }
 
+        // Damaged segments must go even if a follower holds them, because we couldn't read them for
+        // it anyway.
         let held = match self.disk.held_after() {
             Some(held) if !self.wal.is_damaged() => held.max(log.oldest() - 1),
             _ => LogIndex::MAX,
@@ -579,6 +584,8 @@ impl Snapshots {
             damaged.any(|info| newest < info.index && info.index <= limit)
         );
 
+        // A snapshot may have been found damaged after it allowed this compaction. The WAL is then
+        // our only copy of those entries.
         let compacted = self.wal.compact(limit.min(newest));
         verify!(
             compacted.is_none_or(|(index, _)| self.restorable().any(|info| info.index >= index)),
@@ -623,6 +630,7 @@ impl Snapshots {
 
     /// Frees space when it falls below the reserve, and stops the node below the floor.
     pub(super) fn handle_disk_space(&mut self, now: Instant, space: DiskSpace, out: &mut Outbox) {
+        // Stop before the disk is really full, because a restart needs some space too.
         if space.available < space.floor() {
             let detail = format!(
                 "{} bytes are free, which is below the floor of {}",
@@ -845,6 +853,7 @@ impl Snapshots {
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
+        // We may have learned of the divergence while the store was reading.
         if info.index < execution.divergence().trusted_from() {
             guard!("chunk-of-diverged-state");
             self.refuse_chunk(to, info.id, chunk.number, cx);
@@ -1015,6 +1024,8 @@ fn build_meta(
     Meta {
         index,
         term,
+        // The entry may have been committed in a later term than its own. A receiver must stop
+        // following leaders from before then, which may not have it.
         known_in: raft.term(),
         log_time: log.time_at(index),
         membership: log.membership_at(index).clone(),

@@ -256,6 +256,8 @@ impl Transfer {
                 cx.counters().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
+            // Our request asked for a whole window. Its first chunk has shown that the snapshot
+            // doesn't fit, and the others must not repeat the warning.
             if receiver.needed_space.is_some()
                 && now < receiver.next_attempt_at
                 && receiver.is_paused
@@ -313,10 +315,14 @@ impl Transfer {
         cx.counters().snapshot_chunks_received += 1;
         chunks.writing.insert(number);
         chunks.last_received = Some(LastChunk { from, at: now });
+        // A late chunk from an earlier source is just as good, because the id is a hash of the
+        // content. But its timing says nothing about the current source.
         if !is_from_source {
             chunks.window.forget(number);
         }
 
+        // Leave out the time that the chunk spent in the two hosts, or a slow disk would look like
+        // a queue in the network and shrink the window.
         let round_trip = chunks
             .window
             .on_received(now, number, held + now.since(arrived_at));
@@ -480,6 +486,8 @@ impl Transfer {
         };
 
         let has_progress = now.since(self.last_progress_at) < keep_after_use;
+        // A download that is stuck must not fill the members' disks. Release the hold explicitly,
+        // so that they needn't wait for it to expire.
         if hold_after.is_none() || !has_progress {
             return self.repeat_hold_at.take().map(|_| Hold { after: None });
         }
@@ -625,6 +633,8 @@ impl Transfer {
         let is_held = execution.divergence().is_repair_held();
         let is_obsolete =
             raft.is_leader() || receiver.index() < min_useful_index(raft, execution) || is_held;
+        // The store is already verifying the snapshot and will report it, so leave the decision to
+        // the install.
         is_obsolete && !is_sealing
     }
 
@@ -695,6 +705,7 @@ impl Transfer {
 
         let free_slots = chunks.in_flight_max.saturating_sub(chunks.in_flight());
         let mut count = chunks.window.available_within(free_slots);
+        // The source may be dead or the link full, so only probe until a chunk arrives.
         if receiver.consecutive_timeouts > 0 {
             count = count.min(PROBE_CHUNKS_MAX.saturating_sub(chunks.window.in_flight()));
         }
@@ -752,6 +763,8 @@ pub(super) fn estimated_disk_usage(info: SnapshotInfo) -> u64 {
 
 fn min_useful_index(raft: &Consensus, execution: &Execution) -> LogIndex {
     let divergence = execution.divergence();
+    // A diverged node has the log and needs only a state, so a snapshot before its commit index
+    // helps too.
     if divergence.diverged_at().is_some() {
         divergence.trusted_from()
     } else {
@@ -962,6 +975,7 @@ impl Receiver {
             let in_flight = chunks.window.change_source(chunks.in_flight_max);
             chunks.queue_retries(in_flight);
         }
+        // The next source may be much nearer or further away, and shouldn't inherit the backoff.
         self.rtt = initial_rtt();
         self.has_retransmitted = false;
         self.timeout = self.rtt.timeout();

@@ -133,6 +133,8 @@ impl Repair {
     ) -> bool {
         let unpersisted_batches = self.last_batch.saturating_sub(replica.persisted_batch());
         let Some(needed) = self.restoration.needed().filter(|_| !self.is_abandoned) else {
+            // Wait for the disk, or we could acknowledge an entry that only other nodes have
+            // stored.
             return self.pending_read.is_none()
                 && !guard!("repair-not-persisted", unpersisted_batches > 0);
         };
@@ -268,6 +270,7 @@ impl Repair {
         }
 
         match self.restoration.needed() {
+            // Without the snapshot, there is no intact start of the log to continue from.
             Some(Needed::Snapshot(index, _)) => Err(CommandError::Damaged(index)),
             Some(Needed::Entry(index, _)) if self.search.is_some() => {
                 let membership = self.restoration.log().membership();

@@ -259,6 +259,8 @@ impl Bodies {
                 let waiting = self.unordered.get(&identity);
                 waiting.is_some_and(|waiting| !waiting.is_ordered)
             };
+            // The client's multicast may still be on its way. It would look like a new read, and
+            // we'd report it in ForwardIds.
             if entry.read_only && !has_unordered_copy() {
                 self.sessionless.expect_copy(now, identity);
             }
@@ -322,6 +324,7 @@ impl Bodies {
             return;
         }
 
+        // The entry is gone, so another copy of the request is no longer a duplicate.
         self.sessionless.withdraw(&record.entry.request.identity);
         if !mutated!(ReplacedBodyLost) {
             self.unordered
@@ -481,6 +484,7 @@ impl Bodies {
                 let next = piece.number.saturating_add(1);
                 Piece::range(piece.head.body_len as usize, next).is_empty()
             };
+            // If the leader keeps fetching a body without ordering it, we stop forwarding its id.
             if raft.leader() == Some(to) && is_last_piece() {
                 self.unordered.record_sent(&item.identity, raft.term());
             }
@@ -540,6 +544,7 @@ impl Bodies {
     }
 
     fn find_piece(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
+        // The index is only a hint, because our log may have another leader's entry there.
         let in_log = |index| {
             log.read(index)
                 .filter(|record| record.entry.request.identity == item.identity)

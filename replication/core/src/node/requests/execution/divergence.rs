@@ -287,6 +287,8 @@ impl Divergence {
             }
             (index, Verdict::Diverged) => {
                 self.handle_diverged(index, repair_min, cx);
+                // A state that is about to be replaced needs no record. One that we keep must be
+                // recognized after a restart, or a snapshot could replace it then.
                 if !self.is_repair_held {
                     return None;
                 }

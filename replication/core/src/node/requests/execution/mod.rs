@@ -437,6 +437,8 @@ impl Execution {
         let dispatchable = raft.applicable_index().min(window_end).min(limit);
         let next_hash_at = self.replay.next_index().unwrap_or(LogIndex::MAX);
         guard!("replay-past-stored-hash", next_hash_at < dispatchable);
+        // Pause at each stored hash until it has been compared. Otherwise a build that behaves
+        // differently could go on to execute new entries, and answer them from a wrong state.
         let last = dispatchable.min(next_hash_at);
 
         while self.dispatched < last && !self.is_window_full() {
@@ -517,6 +519,8 @@ impl Execution {
                 "reply-to-recovered-entry",
                 is_mine && is_inherited && index > self.replay_up_to
             );
+            // After a panic, entries are dispatched a second time, but their replies are owed only
+            // once.
             if is_mine && !replayed && is_new {
                 self.record_owed_reply(index, &committed.entry.request, bodies, cx);
             }
@@ -839,6 +843,8 @@ impl Execution {
         members: &[MemberId],
         cx: &mut Context<'_>,
     ) -> bool {
+        // Members take a hash as proof that we can supply a state. And if all nodes had switched to
+        // a faulty build, they would confirm each other.
         if !self.is_verified() {
             return false;
         }

@@ -20,7 +20,7 @@ pub(super) struct Replay {
     remaining_hashes: ConfirmedHashes,
     /// Index of the last matching hash or installed snapshot.
     equal_at: LogIndex,
-    /// Whether an operator has accepted a mismatch, after which all later hashes differ too.
+    /// Whether an operator has accepted a mismatch.
     is_accepted: bool,
 }
 
@@ -92,13 +92,20 @@ impl Replay {
             return Comparison::Skipped;
         }
 
+        // Hashes are cumulative: after one accepted mismatch, all later ones differ too.
+        if self.is_accepted {
+            self.advance_to(replayed.index, out);
+            return Comparison::Skipped;
+        }
+
         let is_equal = !replayed.contradicts(&stored);
-        let comparison = match outcome {
-            _ if self.is_accepted => Comparison::Skipped,
-            Outcome::Held if is_equal => Comparison::Held,
-            Outcome::Held => Comparison::Skipped,
-            _ if is_equal => Comparison::Equal,
-            _ => self.handle_mismatch(&stored, &replayed),
+        let comparison = match (outcome, is_equal) {
+            (Outcome::Confirmed, true) => Comparison::Equal,
+            (Outcome::Confirmed, false) => self.handle_mismatch(&stored, &replayed),
+            // We have reproduced the state that a quorum outvoted before the restart.
+            (Outcome::Held, true) => Comparison::Held,
+            // No quorum confirmed the stored hash, so differing from it is not an error.
+            (Outcome::Held, false) => Comparison::Skipped,
         };
 
         if !matches!(comparison, Comparison::Changed(_)) {

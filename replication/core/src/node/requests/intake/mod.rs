@@ -357,6 +357,7 @@ impl Intake {
             return None;
         }
 
+        // In this mode, bodies travel in the Appends, so a follower has no use for its own copy.
         if self.config.mode == Mode::Raft && !cx.raft.is_leader() {
             cx.counters().requests_ignored_not_leader += 1;
             return None;
@@ -390,6 +391,7 @@ impl Intake {
             return false;
         }
 
+        // The policy is only the client's claim. A write must go through the log, whatever it says.
         let is_write = !self.is_read(head, &request.body);
         !guard!("write-sent-as-direct-read", is_write) || mutated!(PolicyBelieved)
     }
@@ -477,6 +479,8 @@ impl Intake {
         } else {
             0
         };
+        // The entry records the decision, so that all replicas refuse the same operations. Each
+        // would otherwise judge by how far it happens to have executed.
         let refused = panicked | over_quota;
 
         let mut request = RequestHead {
@@ -654,6 +658,8 @@ impl Intake {
         let queued = bodies.insert(cx.now, request.arrival, &request.head, body);
         if queued.is_none() {
             cx.counters().requests_refused_full += 1;
+            // A follower stays silent, because the leader may well have room. If so, the follower
+            // fetches the body when the entry arrives.
             if cx.raft.is_leader() {
                 self.refuse(&request.head, cx.out);
             }

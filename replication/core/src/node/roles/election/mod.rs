@@ -250,7 +250,10 @@ impl Election {
             self.alive_followers.clear();
         }
 
+        // Wait at least an election timeout. On a busy machine the followers may just not have run,
+        // and without heartbeats they would have nothing to answer.
         let timed_out = detector.tick() && detector.silent() >= Timing::ELECTION_TICKS as u32;
+        // Stop vouching for the followers, so that Raft's own quorum check makes us resign.
         if detector.has_reached_max_timeout() {
             return true;
         }
@@ -296,10 +299,12 @@ impl Election {
         );
 
         let leader = replica.raft().leader();
+        // Raft ignores vote requests while it has a leader, until its election timeout expires.
         replica.forget_leader();
         self.is_suspected = true;
         self.short_limit_deadline = None;
 
+        // The suspected leader gets no turn, or everyone after it would wait for nothing.
         let campaigns_before_us = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
         let rank = replica
             .raft()
@@ -357,6 +362,8 @@ impl Election {
             return Rivalry::Yield;
         }
 
+        // Withhold our answer only briefly. A rival that doesn't get our requests will never yield,
+        // and may need our vote.
         match self.campaign {
             Some(campaign) if now.since(campaign.started_at) < self.config.timing.tick => {
                 Rivalry::Withhold
@@ -421,6 +428,8 @@ impl Election {
 
     pub(crate) fn poll_campaign(&mut self, now: Instant, raft: &Consensus) -> bool {
         let is_due = self.campaign_at.take_if(|at| now >= *at).is_some();
+        // While we waited for our turn, we may have found a leader, or Raft's own timeout may have
+        // started a campaign.
         is_due && raft.role() == Role::Follower && raft.leader().is_none()
     }
 
@@ -494,6 +503,8 @@ impl Election {
             self.failure_detector.restart();
         }
 
+        // A new term means that some candidate is already past its pre-vote, and our campaign could
+        // only disturb it.
         if role != Role::Follower || is_new_term {
             self.campaign_at = None;
         }

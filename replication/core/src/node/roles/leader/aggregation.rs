@@ -163,6 +163,8 @@ impl Aggregation {
         self.unicast_until.take_if(|until| now >= *until);
 
         let was_active = !matches!(self.state, State::Disarmed { .. });
+        // The aggregator counts a simple majority of one set of voters, which is no quorum while
+        // the membership changes.
         if !may_arm(cx.raft) {
             if was_active {
                 guard!("armed-during-change");
@@ -263,6 +265,7 @@ impl Aggregation {
         let is_current_term = term == cx.raft.term();
         guard!("armed-of-other-term", !is_current_term && is_reply);
         guard!("armed-of-other-request", is_current_term && !is_reply);
+        // A late reply names an arm id that may have been set up for another term or other members.
         if (!is_current_term || !is_reply) && !mutated!(AnyArmedAccepted) {
             cx.counters().aggregator_arms_confirmed_late += 1;
             return;
@@ -442,6 +445,8 @@ impl Aggregation {
             .member_indexes
             .get(&member.id)
             .map_or(0, |indexes| indexes.matched);
+        // AggCommits repeat each member's index, and only a higher one can commit anything, so the
+        // others aren't worth hashing.
         if member.matched > known_matched && !peers.has_valid_ack_tag(arm, member, cx.raft) {
             guard!("figures-forged");
             cx.counters().agg_commit_indexes_ignored_unproved += 1;

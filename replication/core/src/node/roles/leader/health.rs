@@ -221,6 +221,7 @@ impl Health {
         let timeout = timing.stuck_after.max(tolerated_wait);
         let is_stuck = self.is_stuck(now, applied, commit.min(follower_applied), timeout);
 
+        // Checked last, so that the measurements are current if the transfer fails.
         if raft.is_transferring() {
             None
         } else if is_stuck {

@@ -263,6 +263,8 @@ impl Leader {
         // A restarted node can't enforce the quota until it knows the size of its tables.
         let is_replaying = execution.is_replaying()
             && !self.orderer.has_applied_earlier_terms(execution.applied());
+        // Without a quorum, new entries couldn't commit, and their Appends would keep the followers
+        // that still hear us from electing a better leader.
         if is_replaying || !self.has_quorum(now, raft) {
             cx.counters().ordering_stalls += 1;
             return None;
@@ -369,6 +371,7 @@ impl Leader {
             }
 
             bodies.schedule_fetch(cx.now, Missing::from_forward_ids(*identity, from), cx.out);
+            // If we turn out to be deaf, the last reporter becomes our successor.
             if cx.raft.membership().can_lead(from) {
                 self.health.record_miss(from, self.client_packets);
             }
@@ -387,6 +390,7 @@ impl Leader {
         raft: &Consensus,
         bodies: &mut Bodies,
     ) -> bool {
+        // We haven't missed it. It's only waiting for its turn.
         if bodies.unordered().contains(identity) {
             return false;
         }
@@ -589,6 +593,8 @@ impl Leader {
         cx: &mut Context<'_>,
     ) -> Option<AppendAck> {
         let now = cx.now;
+        // No follower can have more of our log than we do. Raft wouldn't check, and would count the
+        // follower for entries that we have yet to append.
         if ack.matched.max(ack.applied) > cx.raft.log().last() {
             guard!("ack-beyond-log");
             cx.counters().acks_ignored_beyond_log += 1;
@@ -651,6 +657,8 @@ impl Leader {
             });
         }
 
+        // We have compacted the entry since, so we can't check it. Tell the follower what we need
+        // now.
         if installed.index < cx.raft.log().oldest() {
             guard!("installed-before-log");
             self.replicator.send_behind(from, cx);
@@ -754,6 +762,8 @@ impl Leader {
             },
             ..self.offer
         };
+        // A node that is being replaced may come back with the old build, so it blocks the upgrade
+        // like a silent member.
         let awaited_nodes = raft.membership().awaited.iter();
         let offers = std::iter::once((self.config.me.node(), Some(own_offer)))
             .chain(self.followers().offers(now))
@@ -826,6 +836,7 @@ impl Leader {
             cx,
         )?;
 
+        // A successor that is no further than we are may be stuck on the same entry.
         let successor = candidate.filter(|candidate| candidate.applied > applied)?;
         let should_log = self.health.begin_transfer(now);
         if should_log {

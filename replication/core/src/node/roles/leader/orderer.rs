@@ -287,6 +287,8 @@ impl Orderer {
                 is_missed_by_leader: self.known_by_forward_ids.contains(&request.identity),
                 is_link_full: waiting.arrival.is_link_full,
             };
+            // Wait rather than overfill a queue, because its bound limits how many replies a crash
+            // can lose.
             let Some(replier) =
                 self.assign_replier(cx.now, needs, LogPosition { last, ..position }, followers)
             else {
@@ -317,6 +319,8 @@ impl Orderer {
     /// The window's current byte limit, which shrinks near the quota because the size of the tables
     /// doesn't include unapplied writes.
     fn window_bytes_max(&self, applied: LogIndex, intake: &Intake) -> usize {
+        // The window doesn't count the entries of earlier terms, and they may use up the rest of
+        // the quota.
         let remaining = if self.has_applied_earlier_terms(applied) {
             intake.quota().remaining()
         } else {
@@ -356,6 +360,7 @@ impl Orderer {
             .settings()
             .is_revoked(waiting.head.key, waiting.head.credential.epoch())
         {
+            // The intake has checked the key, but it was revoked while the request waited.
             guard!("order-with-revoked-key");
             Some(Unorderable::Revoked)
         } else if guard!(

@@ -79,6 +79,8 @@ impl ReadIndexes {
         let index = if query.needs_entry { last + 1 } else { last };
         self.highest_read_index = self.highest_read_index.max(index);
 
+        // The round in flight won't do. Followers may have confirmed it and then elected a leader
+        // that committed a write, all before this read arrived.
         let round = if mutated!(RoundBeforeRead) && self.round_deadline.is_some() {
             self.latest_round
         } else {
@@ -108,6 +110,7 @@ impl ReadIndexes {
             return;
         }
 
+        // Drop the oldest, because the reply to a node's later query also answers its earlier ones.
         if self.pending_queries.len() == QUERIES_MAX {
             self.pending_queries.pop_front();
             cx.counters().read_queries_dropped_full += 1;
@@ -118,6 +121,7 @@ impl ReadIndexes {
 
     /// Records that `from` was still in this leader's term after `round` had started.
     pub(crate) fn handle_confirmation(&mut self, from: MemberId, round: u64, out: &mut Outbox) {
+        // This would confirm rounds in advance, for reads that haven't arrived yet.
         if guard!("confirmation-of-future-round", round > self.latest_round) {
             out.counters_mut().peer_messages_ignored_unexpected += 1;
             return;

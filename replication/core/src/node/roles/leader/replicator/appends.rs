@@ -44,6 +44,7 @@ impl EntryRange {
         let mut total_len = 0;
 
         for index in log.oldest().max(*range.start())..=*range.end() {
+            // A miss starts a read from the WAL. Send what we have meanwhile.
             let Some(record) = log.read(index) else { break };
             let has_body = (record.entry.needs_body() && has_inline_body(index, record))
                 || record.entry.has_inline_body();
@@ -54,6 +55,7 @@ impl EntryRange {
             };
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
 
+            // An Append states one term for all its entries.
             let is_same_term = appends
                 .last()
                 .is_some_and(|append| append.entries_term == record.term);

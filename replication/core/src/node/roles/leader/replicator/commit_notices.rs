@@ -57,5 +57,6 @@ impl CommitNotices {
 
 fn can_all_followers_commit_early(raft: &Consensus) -> bool {
     let membership = raft.membership();
+    // A fourth member would be a learner, which can't commit early.
     membership.members.len() == 3 && membership.has_three_voters()
 }

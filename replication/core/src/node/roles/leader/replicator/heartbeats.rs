@@ -95,6 +95,7 @@ impl Heartbeats {
             cx.raft.term(),
             &Message::Heartbeat(heartbeat),
         );
+        // Without multicast, the heartbeat above already goes to each member separately.
         if config.unicast {
             return;
         }
@@ -105,6 +106,7 @@ impl Heartbeats {
             ..heartbeat
         });
         for follower in followers.iter_mut() {
+            // The follower may skip its reply, which must not look like a failure of multicast.
             if is_optional && follower.is_in_step() {
                 continue;
             }

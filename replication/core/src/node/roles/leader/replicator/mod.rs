@@ -235,8 +235,11 @@ impl Replicator {
         if self.next_shared_index <= last && self.followers.in_step_count() > 0 {
             self.send_new_entries(last, aggregation, cx);
         }
+        // Even if no follower was in step, because catch-up will deliver these entries.
         self.next_shared_index = last + 1;
 
+        // After the shared Append, so that a follower that gets back in step here doesn't count as
+        // a receiver of entries that it's also being sent by unicast.
         for follower in self.followers.iter_mut() {
             follower.catch_up(&self.config, cx);
         }
@@ -269,6 +272,7 @@ impl Replicator {
                 unicast.push((follower.member(), entries));
             }
         }
+        // A multicast would also wake the followers that have the entries.
         if shared.len() == 1 {
             unicast.append(&mut shared);
         }
@@ -335,6 +339,8 @@ impl Replicator {
         cx: &mut Context<'_>,
     ) {
         let is_spread = self.config.mode.is_spread();
+        // In `raft` mode, only an entry's first Append carries a large body. A copy might never
+        // cross a congested link whole, so the follower fetches it in pieces instead.
         let has_inline_body = |index, record: &LogRecord| {
             !is_spread
                 && (index >= self.next_shared_index

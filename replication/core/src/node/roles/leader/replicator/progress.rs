@@ -173,6 +173,7 @@ impl Progress {
         config: &NodeConfig,
     ) {
         let was_silent = now.since(self.heard.unwrap_or(elected_at)) > self.silence_max(config);
+        // Only `record_exit` puts this in the future.
         let had_exited = self.present_since > now;
         if was_silent || had_exited {
             self.present_since = now;
@@ -214,6 +215,8 @@ impl Progress {
 
         let is_next_compacted = next.is_some_and(|next| next < first_sendable);
         let already_needed_snapshot = self.needs_snapshot;
+        // A low match index alone proves nothing. A new leader starts with 0 for every follower,
+        // until a probe succeeds.
         self.needs_snapshot =
             matched + 1 < first_sendable && (is_next_compacted || already_needed_snapshot);
 
@@ -353,6 +356,8 @@ impl Progress {
 
         cx.counters().appends_retransmitted += 1;
         self.timer.back_off(now, self.retransmit_timeout());
+        // The Appends may be queued on a slow link rather than lost, and copies would only lengthen
+        // that queue.
         if self.catch_up.has_unacknowledged() {
             self.ask_for_arrival_report(config, cx);
             return None;
@@ -433,6 +438,8 @@ impl Progress {
             return;
         };
         let raft = cx.raft;
+        // Every follower accepts a probe at index 0, and this one would then replay the whole log
+        // although it has to start from a snapshot.
         if prev == 0 && floor.min_snapshot_index(raft, None) > 0 {
             guard!("probe-before-needed-snapshot");
             return;
@@ -493,6 +500,8 @@ impl Progress {
         let appends = self.build_appends(entries, config, cx);
 
         let last_to_send = appends.last().map(Append::last);
+        // A follower in step is chosen as a replier, so clients would wait for the bodies that it's
+        // still fetching. It also gets retransmissions only from memory.
         let is_nearly_caught_up = last - matched <= limits.in_step_entries_max
             && !self.is_fetching_bodies()
             && !log.is_only_in_wal(matched + 1);
@@ -551,6 +560,8 @@ impl Progress {
     fn repair_gap(&mut self, gap: Reject, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         let log = cx.raft.log();
+        // The follower's entry at the hint may come from a deposed leader, and then we can rely
+        // only on what it has acknowledged.
         let hint = if log.term_at(gap.hint) == Some(gap.hint_term) {
             gap.hint
         } else {
@@ -582,6 +593,7 @@ impl Progress {
         };
         let appends = self.build_appends(entries, config, cx);
 
+        // The window doesn't limit shared Appends, so their loss shouldn't shrink it.
         if !self.in_step {
             for append in &appends {
                 self.catch_up.record_loss(now, append);
