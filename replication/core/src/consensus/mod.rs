@@ -20,6 +20,8 @@
 //! in the Replicate state, `raft` then counts acknowledgements but sends nothing. For a peer in the
 //! Probe state, it still sends Appends to find where the logs match.
 
+mod logging;
+
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry as RaftEntry,
     Message, MessageType,
@@ -61,6 +63,8 @@ pub enum Role {
 pub struct Consensus {
     raft: Raft<Log>,
     config: raft::Config,
+    /// Outlives a rebuild of `raft`, because it remembers what it has logged.
+    logger: slog::Logger,
     /// The membership that `raft` is configured with.
     membership: Membership,
     me: MemberId,
@@ -119,8 +123,10 @@ impl Consensus {
         };
 
         let membership = log.membership().clone();
+        let logger = logging::logger(config.me);
         let mut consensus = Self {
-            raft: new_raft(&raft_config, log),
+            raft: new_raft(&raft_config, log, &logger),
+            logger,
             config: raft_config,
             membership,
             me: config.me,
@@ -902,7 +908,7 @@ impl Consensus {
             applied,
             ..self.config.clone()
         };
-        let mut raft = new_raft(&config, log);
+        let mut raft = new_raft(&config, log, &self.logger);
 
         let old = &mut self.raft;
         raft.leader_id = old.leader_id;
@@ -925,9 +931,8 @@ impl std::fmt::Debug for Consensus {
     }
 }
 
-fn new_raft(config: &raft::Config, log: Log) -> Raft<Log> {
-    let logger = slog::Logger::root(slog::Discard, slog::o!());
-    Raft::new(config, log, &logger)
+fn new_raft(config: &raft::Config, log: Log, logger: &slog::Logger) -> Raft<Log> {
+    Raft::new(config, log, logger)
         .expect("the configuration is valid, and reading the log in memory cannot fail")
 }
 

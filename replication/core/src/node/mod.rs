@@ -53,6 +53,13 @@
 //! - A node acknowledges, counts and executes only persisted entries, and votes only in a persisted
 //!   term.
 //!
+//! # Logging
+//!
+//! The debug level reports changes of state, such as a new leader or a follower that falls behind,
+//! so a steady load logs nothing. No line contains a request's body or a key. What can change with
+//! every request is sampled on a timer, which keeps it off the fast path and bounds the rate. See
+//! docs/operations/operating.md#logs.
+//!
 //! # Structure
 //!
 //! A node is made up of *parts*, each of which has one responsibility. `Node` passes each input to

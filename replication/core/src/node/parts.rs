@@ -26,6 +26,7 @@ use crate::node::requests::intake::Intake;
 use crate::node::requests::load::{Load, Progress};
 use crate::node::requests::local_reads::{LocalRead, LocalReads};
 use crate::node::requests::reads::Reads;
+use crate::node::requests::refusals::RefusalLog;
 use crate::node::requests::retried_reads::RetriedReads;
 use crate::node::roles::election::Election;
 use crate::node::roles::follower::Follower;
@@ -65,6 +66,7 @@ pub(super) struct Parts {
     pub(super) local_reads: LocalReads,
     pub(super) bodies: Bodies,
     pub(super) load: Load,
+    refusals: RefusalLog,
     pub(super) out: Outbox,
 }
 
@@ -131,6 +133,7 @@ impl Parts {
             local_reads: LocalReads::new(config, classify),
             bodies: Bodies::new(config, sessionless),
             load: Load::new(now),
+            refusals: RefusalLog::new(config.me.node()),
             replica,
             out,
         };
@@ -389,8 +392,8 @@ impl Parts {
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
     }
 
-    /// Feeds the overload detector. `pending` is the length of the ordering queue, or `None` on a
-    /// follower.
+    /// Feeds the overload detector and the log of refusals. `pending` is the length of the ordering
+    /// queue, or `None` on a follower.
     pub(super) fn observe_load(&mut self, pending: Option<usize>) {
         let dispatched = self.execution.dispatched();
         let last = if self.config.mode == Mode::Unreplicated {
@@ -405,8 +408,15 @@ impl Parts {
             applied: self.execution.applied(),
             pending,
         };
-        self.load
-            .observe(self.now, progress, self.replica.raft(), self.out.counters());
+        let counters = self.out.counters();
+        let has_period_ended = self
+            .load
+            .observe(self.now, progress, self.replica.raft(), counters);
+        // Not on a tick, because an unreplicated node has none.
+        if has_period_ended {
+            let is_over_quota = self.intake.quota().is_exceeded();
+            self.refusals.update(self.now, counters, is_over_quota);
+        }
     }
 }
 

@@ -15,6 +15,7 @@
 pub(crate) mod clients;
 mod execution;
 mod leadership;
+mod logging;
 mod membership;
 mod network;
 mod operator;

@@ -8,6 +8,9 @@ use crate::node::parts::Parts;
 use crate::node::roles::election::{Rivalry, SuspicionReason};
 
 pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
+    let node = parts.config.me.node();
+    tracing::debug!(%node, peer = %member.node(), "a member's process has exited");
+
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
         leader.replicator_mut().record_exit(member);
@@ -66,7 +69,18 @@ pub(super) fn campaign_if_due(parts: &mut Parts) {
 }
 
 pub(super) fn transfer_leadership(parts: &mut Parts, successor: Option<MemberId>) {
-    if let Some(to) = successor {
-        parts.step(|raft| raft.transfer_leadership(to));
+    let Some(to) = successor else { return };
+    let was_transferring = parts.raft().is_transferring();
+    parts.step(|raft| raft.transfer_leadership(to));
+
+    let raft = parts.raft();
+    if !was_transferring && raft.is_transferring() {
+        tracing::debug!(
+            node = %parts.config.me.node(),
+            to = %to.node(),
+            matched = raft.peer_progress(to).map(|(matched, _)| matched),
+            last = raft.log().last(),
+            "started a leadership transfer; ordering nothing until it ends"
+        );
     }
 }

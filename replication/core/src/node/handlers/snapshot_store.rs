@@ -177,6 +177,13 @@ fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     // stay. A diverged node can still use a snapshot before its commit index, because
     // `Execution::repair_state` finds it in the catalog.
     if raft.is_leader() || index <= raft.commit() || !is_usable {
+        tracing::debug!(
+            node = %parts.config.me.node(),
+            index,
+            commit = raft.commit(),
+            is_usable,
+            "keeping the log instead of installing the snapshot"
+        );
         out.counters_mut().snapshots_outdated += 1;
         return;
     }
@@ -185,6 +192,8 @@ fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
         guard!("install-over-matching-log");
         // Keep the log, because entries after the snapshot may have been acknowledged and counted.
         out.counters_mut().snapshots_outdated += 1;
+        let node = parts.config.me.node();
+        tracing::debug!(%node, index, "the log already has the snapshot's last entry");
         parts.step(|raft| raft.commit_known(index, meta.known_in));
         return;
     }

@@ -126,7 +126,11 @@ fn tick(parts: &mut Parts) {
     // Raft campaigns by itself when its timer expires, so its clock stands still on a node with a
     // stale store.
     if parts.peers.may_campaign(now) {
+        let was_transferring = parts.raft().is_transferring();
         parts.replica.step(Consensus::tick);
+        if was_transferring && !parts.raft().is_transferring() {
+            tracing::debug!(node = %parts.config.me.node(), "the leadership transfer timed out");
+        }
     }
     parts.process_raft_output();
 
@@ -189,6 +193,9 @@ fn tick_as_leader(parts: &mut Parts) {
     let Some(leader) = &mut parts.leader else {
         return;
     };
+    leader
+        .replicator_mut()
+        .log_changes(now, parts.replica.raft());
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
     let successor = leader.successor_if_deaf(&mut parts.election, context!(parts));
     transfer_leadership(parts, successor);

@@ -617,6 +617,7 @@ impl Peers {
                     stored: envelope.stored,
                 });
                 self.peer_hellos.expedite_for(sender);
+                self.log_new_process(sender);
                 return true;
             }
             ProcessStatus::OtherBootId => {
@@ -640,6 +641,13 @@ impl Peers {
         let cx = &mut Context::new(now, replica.raft(), out);
         self.refuse(from, envelope, message, reason, last_known_batch, cx);
         false
+    }
+
+    /// Out of line, because its caller runs for every message.
+    #[cold]
+    fn log_new_process(&self, member: MemberId) {
+        let node = self.config.me.node();
+        tracing::debug!(%node, peer = %member.node(), "accepted a member's new process");
     }
 
     /// Returns `false` for votes until this node's data is confirmed, and for most messages if it

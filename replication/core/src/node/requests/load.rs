@@ -192,7 +192,8 @@ impl Load {
         ack.service_wait_us = micros(self.service_wait);
     }
 
-    /// Samples the waits after a batch of inputs, and ends the period when due.
+    /// Samples the waits after a batch of inputs, and ends the period when due. Returns whether it
+    /// did.
     #[inline]
     pub(crate) fn observe(
         &mut self,
@@ -200,7 +201,7 @@ impl Load {
         progress: Progress,
         raft: &Consensus,
         counters: &Counters,
-    ) {
+    ) -> bool {
         self.disk.observe(now, raft.log().last(), raft.persisted());
         self.service
             .observe(now, progress.dispatched, progress.applied);
@@ -212,9 +213,11 @@ impl Load {
             self.stalled_since = Some(now);
         }
 
-        if now >= self.period.end {
+        let is_due = now >= self.period.end;
+        if is_due {
             self.end_period(now, progress, Counts::from_counters(counters));
         }
+        is_due
     }
 
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {

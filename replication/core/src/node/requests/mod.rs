@@ -9,6 +9,7 @@
 //! | [`retried_reads`] | reads that have timed out, and may be slow |
 //! | [`local_reads`] | local reads |
 //! | [`load`] | queueing delay and overload detection |
+//! | [`refusals`] | the log of refused requests |
 //!
 //! Each module depends only on those above it.
 
@@ -18,4 +19,5 @@ pub(super) mod intake;
 pub(super) mod load;
 pub(super) mod local_reads;
 pub(super) mod reads;
+pub(super) mod refusals;
 pub(super) mod retried_reads;

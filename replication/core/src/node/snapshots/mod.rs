@@ -411,9 +411,15 @@ impl Snapshots {
             self.pacer.finish(now, growth);
             self.wal.record_checkpoint();
         } else {
-            out.counters_mut().snapshots_taken += 1;
+            self.record_taken(info, out);
         }
         self.register(now, info);
+    }
+
+    fn record_taken(&self, info: SnapshotInfo, out: &mut Outbox) {
+        let SnapshotInfo { index, len, .. } = info;
+        tracing::debug!(node = %self.config.me.node(), index, len, "took a snapshot");
+        out.counters_mut().snapshots_taken += 1;
     }
 
     /// Ends a save that didn't complete, and backs off if it failed with an error.
@@ -544,7 +550,7 @@ impl Snapshots {
     }
 
     pub(super) fn handle_exported(&mut self, now: Instant, info: SnapshotInfo, out: &mut Outbox) {
-        out.counters_mut().snapshots_taken += 1;
+        self.record_taken(info, out);
         self.export = None;
         self.catalog.insert(info);
         self.pin(now, info.id, PinOwner::Peer, 1);
@@ -656,7 +662,15 @@ impl Snapshots {
     pub(super) fn handle_hold(&mut self, now: Instant, from: MemberId, hold: Hold) {
         let keep_after_use = self.config.limits.snapshots.keep_after_use;
         let lifetime = keep_after_use.max(transfer::HOLD_LIFETIME_MIN);
+        let was_holding = self.disk.requested_holds().any(|(id, _)| id == from);
         self.disk.set_hold(from, hold.after, now + lifetime);
+
+        let (node, peer) = (self.config.me.node(), from.node());
+        match (was_holding, hold.after) {
+            (false, Some(index)) => tracing::debug!(%node, %peer, index, "asked to hold the log"),
+            (true, None) => tracing::debug!(%node, %peer, "a member has released its hold"),
+            (false, None) | (true, Some(_)) => {}
+        }
 
         // A receiver requests nothing while its disk is behind, but still needs the snapshot.
         let in_transfer: Vec<_> = self
@@ -758,6 +772,14 @@ impl Snapshots {
             let soon = id == 0
                 && (self.can_export(min, execution) || self.can_save(min, execution, cx.raft));
             if soon {
+                if self.requested_indexes.is_empty() {
+                    tracing::debug!(
+                        node = %self.config.me.node(),
+                        peer = %from.node(),
+                        min_index = min,
+                        "preparing a snapshot for a member"
+                    );
+                }
                 self.add_requested_index(min);
             }
 

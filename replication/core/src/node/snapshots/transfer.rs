@@ -145,6 +145,7 @@ impl Transfer {
                 receiver.set_sources(sources);
             }
             None => {
+                self.log_start(min, "behind the leader's log");
                 self.receiver = Some(Receiver::new(cx.now, min, sources));
                 self.last_progress_at = cx.now;
             }
@@ -169,7 +170,10 @@ impl Transfer {
         let sources = self.order_sources(leader, members, raft);
         match &mut self.receiver {
             Some(receiver) => receiver.set_sources(sources),
-            None => self.receiver = Some(Receiver::new(now, min, sources)),
+            None => {
+                self.log_start(min, "diverged");
+                self.receiver = Some(Receiver::new(now, min, sources));
+            }
         }
     }
 
@@ -180,11 +184,18 @@ impl Transfer {
             return;
         }
 
+        if self.receiver.is_none() {
+            self.log_start(min, "damaged");
+        }
         let receiver = self
             .receiver
             .get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
         receiver.min_index = min;
         receiver.set_sources(members.to_vec());
+    }
+
+    fn log_start(&self, min_index: LogIndex, reason: &str) {
+        tracing::debug!(node = %self.config.me.node(), min_index, reason, "asking for a snapshot");
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
@@ -196,6 +207,11 @@ impl Transfer {
         let now = cx.now;
         let raft = cx.raft;
         if self.is_obsolete(raft, execution) {
+            tracing::debug!(
+                node = %self.config.me.node(),
+                commit = raft.commit(),
+                "the snapshot is no longer needed"
+            );
             self.abandon(cx.out);
         }
 
@@ -277,6 +293,13 @@ impl Transfer {
                 chunks_max,
             ));
             cx.out.snapshot_store(SnapshotStoreWork::Begin(info));
+            tracing::debug!(
+                node = %me.node(),
+                source = %from.node(),
+                index = info.index,
+                len = info.len,
+                "downloading a snapshot"
+            );
         }
 
         let Some(chunks) = &mut receiver.chunks else {
@@ -453,8 +476,15 @@ impl Transfer {
         let missing_bytes = self.space_shortfall(disk);
 
         self.count_disk_time_as_progress(now, execution);
-        self.catching_up
-            .take_if(|catch_up| execution.up_to_date_at() >= Some(catch_up.since));
+        let is_done = |catch_up: &mut CatchUp| execution.up_to_date_at() >= Some(catch_up.since);
+        if let Some(CatchUp { since, .. }) = self.catching_up.take_if(is_done) {
+            tracing::debug!(
+                node = %self.config.me.node(),
+                applied = execution.applied(),
+                after = ?now.since(since),
+                "caught up after the snapshot"
+            );
+        }
         if let Some(catch_up) = &mut self.catching_up
             && commit > catch_up.commit
         {
@@ -699,6 +729,12 @@ impl Transfer {
         };
         if chunks.is_complete() {
             chunks.is_sealing = true;
+            tracing::debug!(
+                node = %self.config.me.node(),
+                index = chunks.info.index,
+                after = ?now.since(chunks.started_at),
+                "downloaded the snapshot; verifying it"
+            );
             out.snapshot_store(SnapshotStoreWork::Seal);
             return;
         }
@@ -737,6 +773,17 @@ impl Transfer {
             chunks
                 .last_received
                 .take_if(|last| is_missing && Some(last.from) == source);
+        }
+
+        // If no member can help, we go round and round, and only the first round is news.
+        receiver.changes_since_chunk += 1;
+        if receiver.changes_since_chunk <= receiver.sources.len() {
+            tracing::debug!(
+                node = %self.config.me.node(),
+                source = source.map(|source| tracing::field::display(source.node())),
+                reason = if is_missing { "no such snapshot" } else { "timeout" },
+                "trying another source for the snapshot"
+            );
         }
 
         let is_missing_everywhere = receiver.next_source(now, is_missing);
@@ -780,6 +827,8 @@ struct Receiver {
     restarts: usize,
     /// Consecutive sources tried without success.
     failed_sources: usize,
+    /// Like `failed_sources`, but not reset after each round.
+    changes_since_chunk: usize,
     /// Whether any source in this round reported the snapshot missing.
     was_reported_missing: bool,
     consecutive_timeouts: u32,
@@ -816,6 +865,7 @@ impl Receiver {
             source_index: 0,
             restarts: 0,
             failed_sources: 0,
+            changes_since_chunk: 0,
             was_reported_missing: false,
             consecutive_timeouts: 0,
             silence: Duration::ZERO,
@@ -872,6 +922,7 @@ impl Receiver {
             self.rtt.on_reply(round_trip, false);
         }
 
+        self.changes_since_chunk = 0;
         self.failed_sources = 0;
         self.was_reported_missing = false;
         self.consecutive_timeouts = 0;

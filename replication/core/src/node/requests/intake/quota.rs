@@ -44,7 +44,7 @@ impl QuotaGate {
     }
 
     #[inline]
-    pub(super) fn is_exceeded(&self) -> bool {
+    pub(crate) fn is_exceeded(&self) -> bool {
         // A large restored cluster may exceed the initial quota until it has derived its default
         // from the disk size, and must not reject writes in the meantime.
         let awaits_default = || {

@@ -169,16 +169,24 @@ impl Election {
                 .record_heartbeat(now.since(self.last_heard_at));
             if self.is_suspected {
                 out.counters_mut().leader_suspicions_withdrawn += 1;
+                self.log_leader(from, term, "the suspected leader is alive");
             }
         } else {
             self.failure_detector.restart();
             self.leader = sender;
+            self.log_leader(from, term, "following a leader");
         }
 
         self.is_suspected = false;
         self.last_heard_at = now;
         self.short_limit_deadline = None;
         self.campaign_at = None;
+    }
+
+    /// Out of line, because its caller runs for every Append.
+    #[cold]
+    fn log_leader(&self, leader: MemberId, term: Term, what: &str) {
+        tracing::debug!(node = %self.config.me.node(), leader = %leader.node(), term, "{what}");
     }
 
     /// Records a packet that proves only that `from` is alive. A congested link can lose every
@@ -516,6 +524,13 @@ impl Election {
     pub(crate) fn record_first_commit(&mut self, now: Instant, raft: &Consensus) {
         if self.first_commit_at.is_none() && raft.has_committed_in_term() {
             self.first_commit_at = Some(now);
+            tracing::debug!(
+                node = %self.config.me.node(),
+                term = raft.term(),
+                commit = raft.commit(),
+                after = ?now.since(self.elected_at.unwrap_or(now)),
+                "committed the first entry of the term"
+            );
         }
     }
 

@@ -57,7 +57,14 @@ impl Heartbeats {
         let has_acknowledged = |id| id == me || is_heard(id);
 
         let has_heard_quorum = replica.raft().membership().is_quorum(has_acknowledged);
-        self.is_cut_off = election.tick_quorum_silence(has_acknowledged, replica);
+        let is_cut_off = election.tick_quorum_silence(has_acknowledged, replica);
+        let node = me.node();
+        match (self.is_cut_off, is_cut_off) {
+            (false, true) => tracing::debug!(%node, "no quorum answers; stopping the heartbeats"),
+            (true, false) => tracing::debug!(%node, "a quorum answers again"),
+            (false, false) | (true, true) => {}
+        }
+        self.is_cut_off = is_cut_off;
         if has_heard_quorum {
             self.quorum_heard_at = now;
         }

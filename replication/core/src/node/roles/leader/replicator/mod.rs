@@ -119,6 +119,17 @@ impl Replicator {
         );
     }
 
+    /// Logs the followers whose state has changed since the last call.
+    ///
+    /// Call this on each tick. A follower on a lossy link can fall out of step and return within
+    /// one batch, so logging where that happens would produce a line per lost datagram.
+    pub(crate) fn log_changes(&mut self, now: Instant, raft: &Consensus) {
+        let elected_at = self.followers.elected();
+        for follower in self.followers.iter_mut() {
+            follower.log_change(now, elected_at, &self.config, raft);
+        }
+    }
+
     /// Returns the acknowledgement to pass to Raft, or `None` if `from` isn't a follower.
     pub(crate) fn record_ack(
         &mut self,

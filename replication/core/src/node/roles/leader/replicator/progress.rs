@@ -13,6 +13,7 @@ use super::reported::Reported;
 use super::snapshot_floor::SnapshotFloor;
 use super::timer::RetransmitTimer;
 use crate::config::{NodeConfig, Timing};
+use crate::consensus::Consensus;
 use crate::flow;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
@@ -55,6 +56,18 @@ pub(crate) struct Progress {
     /// Index at which to probe the follower's log with the next batch of messages.
     probe_due: Option<LogIndex>,
     reported: Reported,
+    logged_state: FollowerState,
+}
+
+/// A summary of a follower's replication, for the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FollowerState {
+    /// Raft is searching for the last entry that both logs have in common.
+    Probing,
+    CatchingUp,
+    NeedsSnapshot,
+    InStep,
+    Silent,
 }
 
 impl Progress {
@@ -75,6 +88,7 @@ impl Progress {
             last_ack_regressed: false,
             probe_due: None,
             reported: Reported::default(),
+            logged_state: FollowerState::Probing,
         }
     }
 
@@ -147,6 +161,45 @@ impl Progress {
             owed: owed as u64,
             heard_us_ago: self.heard.map(|at| now.since(at).as_micros() as u64),
         }
+    }
+
+    pub(super) fn log_change(
+        &mut self,
+        now: Instant,
+        elected_at: Instant,
+        config: &NodeConfig,
+        raft: &Consensus,
+    ) {
+        let silence = now.since(self.heard.unwrap_or(elected_at));
+        let state = if silence > self.silence_max(config).max(config.timing.election_min()) {
+            FollowerState::Silent
+        } else if self.needs_snapshot {
+            FollowerState::NeedsSnapshot
+        } else if self.in_step {
+            FollowerState::InStep
+        } else if matches!(raft.peer_progress(self.member), Some((_, true))) {
+            FollowerState::CatchingUp
+        } else {
+            FollowerState::Probing
+        };
+        if std::mem::replace(&mut self.logged_state, state) == state {
+            return;
+        }
+
+        let what = match state {
+            FollowerState::Probing => "searching for where a follower's log matches",
+            FollowerState::CatchingUp => "a follower is catching up",
+            FollowerState::NeedsSnapshot => "a follower needs a snapshot",
+            FollowerState::InStep => "a follower is in step",
+            FollowerState::Silent => "a follower is silent",
+        };
+        tracing::debug!(
+            node = %config.me.node(),
+            follower = %self.member.node(),
+            matched = self.matched,
+            last = raft.log().last(),
+            "{what}"
+        );
     }
 
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
