@@ -2,9 +2,11 @@
 
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use lab::Scenario;
 use r2p2::client::{Class, Outcome};
+use simulator::Party;
 use simulator::registers::Request::Add;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -51,15 +53,19 @@ fn the_debug_log_tells_what_changed_and_nothing_else() {
     ]);
     assert_eq!(lines, 2 * 3, "two for each node");
 
-    // The follower asks for pre-votes about 100 times.
-    miss(&mut s, f, 50);
+    // The follower keeps asking for pre-votes. It then needs more than one window of entries, and
+    // is so far away that this takes several ticks.
+    s.network_mut().set_distance(Party::Node(f), MS);
+    miss(&mut s, f, 90);
     let lines = log.expect(&[
         format!("a follower is silent node=n{leader} follower=n{f}"),
         format!("the suspected leader is alive node=n{f} leader=n{leader}"),
+        format!("a follower is catching up node=n{leader} follower=n{f}"),
         format!("a follower is in step node=n{leader} follower=n{f}"),
     ]);
     assert!(lines < 20, "{lines} lines");
 
+    s.network_mut().set_distance(Party::Node(f), Duration::ZERO);
     miss(&mut s, f, 200);
     log.expect(&[
         format!("asking for a snapshot node=n{f}"),
@@ -92,10 +98,13 @@ fn the_debug_log_tells_what_changed_and_nothing_else() {
     ]);
 }
 
-/// Executes `count` writes, about one per millisecond.
+/// Executes `count` writes of the maximum size, about one per millisecond.
 fn write(s: &mut Scenario, count: usize) {
+    let mut body = Add(1, 1).encode().to_vec();
+    body.resize(1000, 0);
     for _ in 0..count {
-        s.client(0).value(Add(1, 1));
+        let outcome = s.client(0).call((Class::Write, body.clone()));
+        assert!(matches!(outcome, Outcome::Ok(_)), "{outcome:?}");
         s.run_for(MS);
     }
 }
