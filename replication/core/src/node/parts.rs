@@ -26,6 +26,7 @@ use crate::node::requests::intake::Intake;
 use crate::node::requests::load::{Load, Progress};
 use crate::node::requests::local_reads::{LocalRead, LocalReads};
 use crate::node::requests::reads::Reads;
+use crate::node::requests::refusals::RefusalLog;
 use crate::node::requests::retried_reads::RetriedReads;
 use crate::node::roles::election::Election;
 use crate::node::roles::follower::Follower;
@@ -65,6 +66,7 @@ pub(super) struct Parts {
     pub(super) local_reads: LocalReads,
     pub(super) bodies: Bodies,
     pub(super) load: Load,
+    refusals: RefusalLog,
     pub(super) out: Outbox,
 }
 
@@ -131,6 +133,7 @@ impl Parts {
             local_reads: LocalReads::new(config, classify),
             bodies: Bodies::new(config, sessionless),
             load: Load::new(now),
+            refusals: RefusalLog::new(config.me.node()),
             replica,
             out,
         };
@@ -162,6 +165,8 @@ impl Parts {
 
     /// Loads the stored snapshot, state hashes, settings and membership into the parts.
     fn load_stored_state(&mut self, stored: Stored, wal: WalTracker) {
+        // The WAL doesn't know this snapshot yet, for example because we crashed right after
+        // receiving it. As after an install, acknowledge nothing until it does.
         if let Some((info, _)) = &stored.snapshot
             && stored.log.is_replaced_by((info.index, info.term))
         {
@@ -169,6 +174,8 @@ impl Parts {
         }
 
         let log = self.replica.raft().log();
+        // Check the whole log now rather than during the replay, so that a wrong build stops before
+        // it has voted or written anything.
         let is_compatible = self.execution.can_execute_all(log, &mut self.out);
         if self.is_log_complete {
             self.execution
@@ -227,6 +234,8 @@ impl Parts {
 
     /// Processes Raft's output: new entries, messages, and changes of settings, role or membership.
     pub(super) fn process_raft_output(&mut self) {
+        // Store before translating. A vote is held back only if its term is already queued for the
+        // disk.
         let mut messages = self.replica.store(
             self.now,
             &mut self.bodies,
@@ -254,6 +263,8 @@ impl Parts {
                 leader.replicator_mut().schedule_probe(to, prev)
             }
             (Duty::Heartbeat, Some(leader)) => leader.replicator_mut().schedule_heartbeat(),
+            // A node that has just won has no `Leader` yet. That will schedule its own probes and
+            // heartbeat.
             (Duty::Probe { .. } | Duty::Heartbeat, None) => {}
             (Duty::Acknowledge, _) => self.follower.schedule_ack(),
             (Duty::AnswerHeartbeat, _) => self.follower.schedule_heartbeat_ack(),
@@ -312,6 +323,8 @@ impl Parts {
 
         if let Some(leader) = self.leader.take() {
             self.time.step_down(now, previous.term, leader.time(now));
+            // If we were deposed during a pause, only we know how long it lasted. We'll tolerate as
+            // much from our successor, which may be just as busy.
             self.election
                 .record_stall_as_leader(now.since(self.next_tick));
         }
@@ -321,6 +334,8 @@ impl Parts {
             if raft.term() > 1 {
                 self.retried_reads.record_takeover(now);
             }
+            // Followers keep bodies for longer than a leader may order them. Drop those before
+            // `Leader::new` queues the rest, so that a retransmission can take their place.
             let is_leader = true;
             self.bodies.expire(now, is_leader, &mut self.out);
             let time = self.time.become_leader(now, raft.log(), applied);
@@ -339,6 +354,7 @@ impl Parts {
             }
         }
 
+        // A new leader must know about the downloads that began under its predecessor.
         self.sync_holds();
         self.intake.set_acknowledging(self.should_ack_handshakes());
     }
@@ -376,8 +392,8 @@ impl Parts {
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
     }
 
-    /// Feeds the overload detector. `pending` is the length of the ordering queue, or `None` on a
-    /// follower.
+    /// Feeds the overload detector and the log of refusals. `pending` is the length of the ordering
+    /// queue, or `None` on a follower.
     pub(super) fn observe_load(&mut self, pending: Option<usize>) {
         let dispatched = self.execution.dispatched();
         let last = if self.config.mode == Mode::Unreplicated {
@@ -392,8 +408,15 @@ impl Parts {
             applied: self.execution.applied(),
             pending,
         };
-        self.load
-            .observe(self.now, progress, self.replica.raft(), self.out.counters());
+        let counters = self.out.counters();
+        let has_period_ended = self
+            .load
+            .observe(self.now, progress, self.replica.raft(), counters);
+        // Not on a tick, because an unreplicated node has none.
+        if has_period_ended {
+            let is_over_quota = self.intake.quota().is_exceeded();
+            self.refusals.update(self.now, counters, is_over_quota);
+        }
     }
 }
 

@@ -8,9 +8,14 @@ use crate::node::parts::Parts;
 use crate::node::roles::election::{Rivalry, SuspicionReason};
 
 pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
+    let node = parts.config.me.node();
+    tracing::debug!(%node, peer = %member.node(), "a member's process has exited");
+
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
         leader.replicator_mut().record_exit(member);
+        // The follower may have died before it sent the replies that it owed. Send them now,
+        // instead of letting their clients time out.
         leader.inherit_replies_from(parts.now, member, raft.log(), parts.out.cluster());
         parts.time.on_node_failure(raft.log().last());
     } else if raft.leader() == Some(member) {
@@ -23,6 +28,8 @@ pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
         parts
             .election
             .suspect_leader(parts.now, reason, &mut parts.replica, &mut parts.out);
+    // Answer before campaigning. A follower that noticed the failure a moment earlier is already
+    // collecting pre-votes, and should win rather than meet a rival.
     for (from, term, vote) in rejected {
         handle_vote(parts, from, term, &vote);
     }
@@ -62,7 +69,18 @@ pub(super) fn campaign_if_due(parts: &mut Parts) {
 }
 
 pub(super) fn transfer_leadership(parts: &mut Parts, successor: Option<MemberId>) {
-    if let Some(to) = successor {
-        parts.step(|raft| raft.transfer_leadership(to));
+    let Some(to) = successor else { return };
+    let was_transferring = parts.raft().is_transferring();
+    parts.step(|raft| raft.transfer_leadership(to));
+
+    let raft = parts.raft();
+    if !was_transferring && raft.is_transferring() {
+        tracing::debug!(
+            node = %parts.config.me.node(),
+            to = %to.node(),
+            matched = raft.peer_progress(to).map(|(matched, _)| matched),
+            last = raft.log().last(),
+            "started a leadership transfer; ordering nothing until it ends"
+        );
     }
 }

@@ -184,6 +184,8 @@ impl Snapshots {
         self.pacer.tick(now);
         self.disk.tick(now);
 
+        // Earlier snapshots may hold a diverged state. We no longer serve them, so their pins only
+        // waste space.
         let trusted_from = execution.divergence().trusted_from();
         self.catalog.unpin_before(now, trusted_from);
         self.remove_unused(now, execution, out);
@@ -378,6 +380,7 @@ impl Snapshots {
 
         self.state = State::Saving {
             progress: Progress { index, bytes: 0 },
+            // The WAL keeps growing during the save, which covers only what it holds now.
             covered: self.wal.unsaved(),
         };
         self.pacer.start(cx.now);
@@ -408,9 +411,15 @@ impl Snapshots {
             self.pacer.finish(now, growth);
             self.wal.record_checkpoint();
         } else {
-            out.counters_mut().snapshots_taken += 1;
+            self.record_taken(info, out);
         }
         self.register(now, info);
+    }
+
+    fn record_taken(&self, info: SnapshotInfo, out: &mut Outbox) {
+        let SnapshotInfo { index, len, .. } = info;
+        tracing::debug!(node = %self.config.me.node(), index, len, "took a snapshot");
+        out.counters_mut().snapshots_taken += 1;
     }
 
     /// Ends a save that didn't complete, and backs off if it failed with an error.
@@ -541,7 +550,7 @@ impl Snapshots {
     }
 
     pub(super) fn handle_exported(&mut self, now: Instant, info: SnapshotInfo, out: &mut Outbox) {
-        out.counters_mut().snapshots_taken += 1;
+        self.record_taken(info, out);
         self.export = None;
         self.catalog.insert(info);
         self.pin(now, info.id, PinOwner::Peer, 1);
@@ -567,6 +576,8 @@ impl Snapshots {
             return None;
         }
 
+        // Damaged segments must go even if a follower holds them, because we couldn't read them for
+        // it anyway.
         let held = match self.disk.held_after() {
             Some(held) if !self.wal.is_damaged() => held.max(log.oldest() - 1),
             _ => LogIndex::MAX,
@@ -579,6 +590,8 @@ impl Snapshots {
             damaged.any(|info| newest < info.index && info.index <= limit)
         );
 
+        // A snapshot may have been found damaged after it allowed this compaction. The WAL is then
+        // our only copy of those entries.
         let compacted = self.wal.compact(limit.min(newest));
         verify!(
             compacted.is_none_or(|(index, _)| self.restorable().any(|info| info.index >= index)),
@@ -623,6 +636,7 @@ impl Snapshots {
 
     /// Frees space when it falls below the reserve, and stops the node below the floor.
     pub(super) fn handle_disk_space(&mut self, now: Instant, space: DiskSpace, out: &mut Outbox) {
+        // Stop before the disk is really full, because a restart needs some space too.
         if space.available < space.floor() {
             let detail = format!(
                 "{} bytes are free, which is below the floor of {}",
@@ -648,7 +662,15 @@ impl Snapshots {
     pub(super) fn handle_hold(&mut self, now: Instant, from: MemberId, hold: Hold) {
         let keep_after_use = self.config.limits.snapshots.keep_after_use;
         let lifetime = keep_after_use.max(transfer::HOLD_LIFETIME_MIN);
+        let was_holding = self.disk.requested_holds().any(|(id, _)| id == from);
         self.disk.set_hold(from, hold.after, now + lifetime);
+
+        let (node, peer) = (self.config.me.node(), from.node());
+        match (was_holding, hold.after) {
+            (false, Some(index)) => tracing::debug!(%node, %peer, index, "asked to hold the log"),
+            (true, None) => tracing::debug!(%node, %peer, "a member has released its hold"),
+            (false, None) | (true, Some(_)) => {}
+        }
 
         // A receiver requests nothing while its disk is behind, but still needs the snapshot.
         let in_transfer: Vec<_> = self
@@ -750,6 +772,14 @@ impl Snapshots {
             let soon = id == 0
                 && (self.can_export(min, execution) || self.can_save(min, execution, cx.raft));
             if soon {
+                if self.requested_indexes.is_empty() {
+                    tracing::debug!(
+                        node = %self.config.me.node(),
+                        peer = %from.node(),
+                        min_index = min,
+                        "preparing a snapshot for a member"
+                    );
+                }
                 self.add_requested_index(min);
             }
 
@@ -845,6 +875,7 @@ impl Snapshots {
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
+        // We may have learned of the divergence while the store was reading.
         if info.index < execution.divergence().trusted_from() {
             guard!("chunk-of-diverged-state");
             self.refuse_chunk(to, info.id, chunk.number, cx);
@@ -1015,6 +1046,8 @@ fn build_meta(
     Meta {
         index,
         term,
+        // The entry may have been committed in a later term than its own. A receiver must stop
+        // following leaders from before then, which may not have it.
         known_in: raft.term(),
         log_time: log.time_at(index),
         membership: log.membership_at(index).clone(),

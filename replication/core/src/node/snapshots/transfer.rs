@@ -145,6 +145,7 @@ impl Transfer {
                 receiver.set_sources(sources);
             }
             None => {
+                self.log_start(min, "behind the leader's log");
                 self.receiver = Some(Receiver::new(cx.now, min, sources));
                 self.last_progress_at = cx.now;
             }
@@ -169,7 +170,10 @@ impl Transfer {
         let sources = self.order_sources(leader, members, raft);
         match &mut self.receiver {
             Some(receiver) => receiver.set_sources(sources),
-            None => self.receiver = Some(Receiver::new(now, min, sources)),
+            None => {
+                self.log_start(min, "diverged");
+                self.receiver = Some(Receiver::new(now, min, sources));
+            }
         }
     }
 
@@ -180,11 +184,18 @@ impl Transfer {
             return;
         }
 
+        if self.receiver.is_none() {
+            self.log_start(min, "damaged");
+        }
         let receiver = self
             .receiver
             .get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
         receiver.min_index = min;
         receiver.set_sources(members.to_vec());
+    }
+
+    fn log_start(&self, min_index: LogIndex, reason: &str) {
+        tracing::debug!(node = %self.config.me.node(), min_index, reason, "asking for a snapshot");
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
@@ -196,6 +207,11 @@ impl Transfer {
         let now = cx.now;
         let raft = cx.raft;
         if self.is_obsolete(raft, execution) {
+            tracing::debug!(
+                node = %self.config.me.node(),
+                commit = raft.commit(),
+                "the snapshot is no longer needed"
+            );
             self.abandon(cx.out);
         }
 
@@ -256,6 +272,8 @@ impl Transfer {
                 cx.counters().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
+            // Our request asked for a whole window. Its first chunk has shown that the snapshot
+            // doesn't fit, and the others must not repeat the warning.
             if receiver.needed_space.is_some()
                 && now < receiver.next_attempt_at
                 && receiver.is_paused
@@ -275,6 +293,13 @@ impl Transfer {
                 chunks_max,
             ));
             cx.out.snapshot_store(SnapshotStoreWork::Begin(info));
+            tracing::debug!(
+                node = %me.node(),
+                source = %from.node(),
+                index = info.index,
+                len = info.len,
+                "downloading a snapshot"
+            );
         }
 
         let Some(chunks) = &mut receiver.chunks else {
@@ -313,10 +338,14 @@ impl Transfer {
         cx.counters().snapshot_chunks_received += 1;
         chunks.writing.insert(number);
         chunks.last_received = Some(LastChunk { from, at: now });
+        // A late chunk from an earlier source is just as good, because the id is a hash of the
+        // content. But its timing says nothing about the current source.
         if !is_from_source {
             chunks.window.forget(number);
         }
 
+        // Leave out the time that the chunk spent in the two hosts, or a slow disk would look like
+        // a queue in the network and shrink the window.
         let round_trip = chunks
             .window
             .on_received(now, number, held + now.since(arrived_at));
@@ -447,8 +476,15 @@ impl Transfer {
         let missing_bytes = self.space_shortfall(disk);
 
         self.count_disk_time_as_progress(now, execution);
-        self.catching_up
-            .take_if(|catch_up| execution.up_to_date_at() >= Some(catch_up.since));
+        let is_done = |catch_up: &mut CatchUp| execution.up_to_date_at() >= Some(catch_up.since);
+        if let Some(CatchUp { since, .. }) = self.catching_up.take_if(is_done) {
+            tracing::debug!(
+                node = %self.config.me.node(),
+                applied = execution.applied(),
+                after = ?now.since(since),
+                "caught up after the snapshot"
+            );
+        }
         if let Some(catch_up) = &mut self.catching_up
             && commit > catch_up.commit
         {
@@ -480,6 +516,8 @@ impl Transfer {
         };
 
         let has_progress = now.since(self.last_progress_at) < keep_after_use;
+        // A download that is stuck must not fill the members' disks. Release the hold explicitly,
+        // so that they needn't wait for it to expire.
         if hold_after.is_none() || !has_progress {
             return self.repeat_hold_at.take().map(|_| Hold { after: None });
         }
@@ -625,6 +663,8 @@ impl Transfer {
         let is_held = execution.divergence().is_repair_held();
         let is_obsolete =
             raft.is_leader() || receiver.index() < min_useful_index(raft, execution) || is_held;
+        // The store is already verifying the snapshot and will report it, so leave the decision to
+        // the install.
         is_obsolete && !is_sealing
     }
 
@@ -689,12 +729,19 @@ impl Transfer {
         };
         if chunks.is_complete() {
             chunks.is_sealing = true;
+            tracing::debug!(
+                node = %self.config.me.node(),
+                index = chunks.info.index,
+                after = ?now.since(chunks.started_at),
+                "downloaded the snapshot; verifying it"
+            );
             out.snapshot_store(SnapshotStoreWork::Seal);
             return;
         }
 
         let free_slots = chunks.in_flight_max.saturating_sub(chunks.in_flight());
         let mut count = chunks.window.available_within(free_slots);
+        // The source may be dead or the link full, so only probe until a chunk arrives.
         if receiver.consecutive_timeouts > 0 {
             count = count.min(PROBE_CHUNKS_MAX.saturating_sub(chunks.window.in_flight()));
         }
@@ -728,6 +775,17 @@ impl Transfer {
                 .take_if(|last| is_missing && Some(last.from) == source);
         }
 
+        // If no member can help, we go round and round, and only the first round is news.
+        receiver.changes_since_chunk += 1;
+        if receiver.changes_since_chunk <= receiver.sources.len() {
+            tracing::debug!(
+                node = %self.config.me.node(),
+                source = source.map(|source| tracing::field::display(source.node())),
+                reason = if is_missing { "no such snapshot" } else { "timeout" },
+                "trying another source for the snapshot"
+            );
+        }
+
         let is_missing_everywhere = receiver.next_source(now, is_missing);
         let silence_max = self.config.limits.snapshots.keep_after_use;
         if !is_missing_everywhere || receiver.should_await_silent_source(now, silence_max) {
@@ -752,6 +810,8 @@ pub(super) fn estimated_disk_usage(info: SnapshotInfo) -> u64 {
 
 fn min_useful_index(raft: &Consensus, execution: &Execution) -> LogIndex {
     let divergence = execution.divergence();
+    // A diverged node has the log and needs only a state, so a snapshot before its commit index
+    // helps too.
     if divergence.diverged_at().is_some() {
         divergence.trusted_from()
     } else {
@@ -767,6 +827,8 @@ struct Receiver {
     restarts: usize,
     /// Consecutive sources tried without success.
     failed_sources: usize,
+    /// Like `failed_sources`, but not reset after each round.
+    changes_since_chunk: usize,
     /// Whether any source in this round reported the snapshot missing.
     was_reported_missing: bool,
     consecutive_timeouts: u32,
@@ -803,6 +865,7 @@ impl Receiver {
             source_index: 0,
             restarts: 0,
             failed_sources: 0,
+            changes_since_chunk: 0,
             was_reported_missing: false,
             consecutive_timeouts: 0,
             silence: Duration::ZERO,
@@ -859,6 +922,7 @@ impl Receiver {
             self.rtt.on_reply(round_trip, false);
         }
 
+        self.changes_since_chunk = 0;
         self.failed_sources = 0;
         self.was_reported_missing = false;
         self.consecutive_timeouts = 0;
@@ -962,6 +1026,7 @@ impl Receiver {
             let in_flight = chunks.window.change_source(chunks.in_flight_max);
             chunks.queue_retries(in_flight);
         }
+        // The next source may be much nearer or further away, and shouldn't inherit the backoff.
         self.rtt = initial_rtt();
         self.has_retransmitted = false;
         self.timeout = self.rtt.timeout();

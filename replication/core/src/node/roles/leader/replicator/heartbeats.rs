@@ -57,7 +57,14 @@ impl Heartbeats {
         let has_acknowledged = |id| id == me || is_heard(id);
 
         let has_heard_quorum = replica.raft().membership().is_quorum(has_acknowledged);
-        self.is_cut_off = election.tick_quorum_silence(has_acknowledged, replica);
+        let is_cut_off = election.tick_quorum_silence(has_acknowledged, replica);
+        let node = me.node();
+        match (self.is_cut_off, is_cut_off) {
+            (false, true) => tracing::debug!(%node, "no quorum answers; stopping the heartbeats"),
+            (true, false) => tracing::debug!(%node, "a quorum answers again"),
+            (false, false) | (true, true) => {}
+        }
+        self.is_cut_off = is_cut_off;
         if has_heard_quorum {
             self.quorum_heard_at = now;
         }
@@ -95,6 +102,7 @@ impl Heartbeats {
             cx.raft.term(),
             &Message::Heartbeat(heartbeat),
         );
+        // Without multicast, the heartbeat above already goes to each member separately.
         if config.unicast {
             return;
         }
@@ -105,6 +113,7 @@ impl Heartbeats {
             ..heartbeat
         });
         for follower in followers.iter_mut() {
+            // The follower may skip its reply, which must not look like a failure of multicast.
             if is_optional && follower.is_in_step() {
                 continue;
             }

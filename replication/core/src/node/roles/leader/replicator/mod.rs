@@ -119,6 +119,17 @@ impl Replicator {
         );
     }
 
+    /// Logs the followers whose state has changed since the last call.
+    ///
+    /// Call this on each tick. A follower on a lossy link can fall out of step and return within
+    /// one batch, so logging where that happens would produce a line per lost datagram.
+    pub(crate) fn log_changes(&mut self, now: Instant, raft: &Consensus) {
+        let elected_at = self.followers.elected();
+        for follower in self.followers.iter_mut() {
+            follower.log_change(now, elected_at, &self.config, raft);
+        }
+    }
+
     /// Returns the acknowledgement to pass to Raft, or `None` if `from` isn't a follower.
     pub(crate) fn record_ack(
         &mut self,
@@ -235,8 +246,11 @@ impl Replicator {
         if self.next_shared_index <= last && self.followers.in_step_count() > 0 {
             self.send_new_entries(last, aggregation, cx);
         }
+        // Even if no follower was in step, because catch-up will deliver these entries.
         self.next_shared_index = last + 1;
 
+        // After the shared Append, so that a follower that gets back in step here doesn't count as
+        // a receiver of entries that it's also being sent by unicast.
         for follower in self.followers.iter_mut() {
             follower.catch_up(&self.config, cx);
         }
@@ -269,6 +283,7 @@ impl Replicator {
                 unicast.push((follower.member(), entries));
             }
         }
+        // A multicast would also wake the followers that have the entries.
         if shared.len() == 1 {
             unicast.append(&mut shared);
         }
@@ -335,6 +350,8 @@ impl Replicator {
         cx: &mut Context<'_>,
     ) {
         let is_spread = self.config.mode.is_spread();
+        // In `raft` mode, only an entry's first Append carries a large body. A copy might never
+        // cross a congested link whole, so the follower fetches it in pieces instead.
         let has_inline_body = |index, record: &LogRecord| {
             !is_spread
                 && (index >= self.next_shared_index

@@ -13,6 +13,7 @@ use super::reported::Reported;
 use super::snapshot_floor::SnapshotFloor;
 use super::timer::RetransmitTimer;
 use crate::config::{NodeConfig, Timing};
+use crate::consensus::Consensus;
 use crate::flow;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
@@ -55,6 +56,18 @@ pub(crate) struct Progress {
     /// Index at which to probe the follower's log with the next batch of messages.
     probe_due: Option<LogIndex>,
     reported: Reported,
+    logged_state: FollowerState,
+}
+
+/// A summary of a follower's replication, for the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FollowerState {
+    /// Raft is searching for the last entry that both logs have in common.
+    Probing,
+    CatchingUp,
+    NeedsSnapshot,
+    InStep,
+    Silent,
 }
 
 impl Progress {
@@ -75,6 +88,7 @@ impl Progress {
             last_ack_regressed: false,
             probe_due: None,
             reported: Reported::default(),
+            logged_state: FollowerState::Probing,
         }
     }
 
@@ -149,6 +163,45 @@ impl Progress {
         }
     }
 
+    pub(super) fn log_change(
+        &mut self,
+        now: Instant,
+        elected_at: Instant,
+        config: &NodeConfig,
+        raft: &Consensus,
+    ) {
+        let silence = now.since(self.heard.unwrap_or(elected_at));
+        let state = if silence > self.silence_max(config).max(config.timing.election_min()) {
+            FollowerState::Silent
+        } else if self.needs_snapshot {
+            FollowerState::NeedsSnapshot
+        } else if self.in_step {
+            FollowerState::InStep
+        } else if matches!(raft.peer_progress(self.member), Some((_, true))) {
+            FollowerState::CatchingUp
+        } else {
+            FollowerState::Probing
+        };
+        if std::mem::replace(&mut self.logged_state, state) == state {
+            return;
+        }
+
+        let what = match state {
+            FollowerState::Probing => "searching for where a follower's log matches",
+            FollowerState::CatchingUp => "a follower is catching up",
+            FollowerState::NeedsSnapshot => "a follower needs a snapshot",
+            FollowerState::InStep => "a follower is in step",
+            FollowerState::Silent => "a follower is silent",
+        };
+        tracing::debug!(
+            node = %config.me.node(),
+            follower = %self.member.node(),
+            matched = self.matched,
+            last = raft.log().last(),
+            "{what}"
+        );
+    }
+
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
         invariant!(
             self.matched.max(self.sent) <= last,
@@ -173,6 +226,7 @@ impl Progress {
         config: &NodeConfig,
     ) {
         let was_silent = now.since(self.heard.unwrap_or(elected_at)) > self.silence_max(config);
+        // Only `record_exit` puts this in the future.
         let had_exited = self.present_since > now;
         if was_silent || had_exited {
             self.present_since = now;
@@ -214,6 +268,8 @@ impl Progress {
 
         let is_next_compacted = next.is_some_and(|next| next < first_sendable);
         let already_needed_snapshot = self.needs_snapshot;
+        // A low match index alone proves nothing. A new leader starts with 0 for every follower,
+        // until a probe succeeds.
         self.needs_snapshot =
             matched + 1 < first_sendable && (is_next_compacted || already_needed_snapshot);
 
@@ -353,6 +409,8 @@ impl Progress {
 
         cx.counters().appends_retransmitted += 1;
         self.timer.back_off(now, self.retransmit_timeout());
+        // The Appends may be queued on a slow link rather than lost, and copies would only lengthen
+        // that queue.
         if self.catch_up.has_unacknowledged() {
             self.ask_for_arrival_report(config, cx);
             return None;
@@ -433,6 +491,8 @@ impl Progress {
             return;
         };
         let raft = cx.raft;
+        // Every follower accepts a probe at index 0, and this one would then replay the whole log
+        // although it has to start from a snapshot.
         if prev == 0 && floor.min_snapshot_index(raft, None) > 0 {
             guard!("probe-before-needed-snapshot");
             return;
@@ -493,6 +553,8 @@ impl Progress {
         let appends = self.build_appends(entries, config, cx);
 
         let last_to_send = appends.last().map(Append::last);
+        // A follower in step is chosen as a replier, so clients would wait for the bodies that it's
+        // still fetching. It also gets retransmissions only from memory.
         let is_nearly_caught_up = last - matched <= limits.in_step_entries_max
             && !self.is_fetching_bodies()
             && !log.is_only_in_wal(matched + 1);
@@ -551,6 +613,8 @@ impl Progress {
     fn repair_gap(&mut self, gap: Reject, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         let log = cx.raft.log();
+        // The follower's entry at the hint may come from a deposed leader, and then we can rely
+        // only on what it has acknowledged.
         let hint = if log.term_at(gap.hint) == Some(gap.hint_term) {
             gap.hint
         } else {
@@ -582,6 +646,7 @@ impl Progress {
         };
         let appends = self.build_appends(entries, config, cx);
 
+        // The window doesn't limit shared Appends, so their loss shouldn't shrink it.
         if !self.in_step {
             for append in &appends {
                 self.catch_up.record_loss(now, append);
