@@ -390,6 +390,8 @@ fn a_peer_with_another_message_version_is_reported_once() {
     let config = NodeConfig::new(member(1), membership);
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
 
+    // With only one subscriber, another test's thread could disable the statement for this one.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let warnings = Arc::new(AtomicU64::new(0));
     let guard = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
 
