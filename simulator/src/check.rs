@@ -50,6 +50,9 @@
 //! - the cluster itself breaks one of its [rules](crate::checkers), or doesn't recover once the
 //!   faults stop.
 //!
+//! When replicas differ, the message blames the service only if copies of it also differ outside
+//! the cluster. A run doesn't fail because the cluster was slow or sent more than usual.
+//!
 //! # Long timers
 //! Some runs skip hours or days while faults are being injected, and runs finish by firing any
 //! pending timers, so there's no need to shorten leases and timers for a test.

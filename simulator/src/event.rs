@@ -143,6 +143,8 @@ pub enum EventKind {
     },
     /// An invariant is violated.
     Violated,
+    /// A bound on speed or traffic is missed for the first time.
+    BoundMissed,
     /// A node's disk fails, or recovers (`None`).
     Disk(u16, Option<DiskFault>),
 }
@@ -247,6 +249,7 @@ impl fmt::Display for EventKind {
                 node: Some(id),
             } => write!(f, "c{client} runs `cluster {name}` for n{id}"),
             Self::Violated => write!(f, "an invariant is violated"),
+            Self::BoundMissed => write!(f, "a bound is missed"),
         }
     }
 }

@@ -47,7 +47,7 @@ fn add_kv(program: Program) -> Program {
         .json::<hovercraft_kv::json::Json>()
         .counter(counter_in_kv);
     #[cfg(feature = "sim")]
-    let app = app.simulation(simulations::kv::simulation());
+    let app = app.simulation(simulations::kv::simulation().with_bounds());
     #[cfg(feature = "bench")]
     let app = workloads::kv::KvLoad::all()
         .into_iter()
@@ -60,7 +60,7 @@ fn add_locks(program: Program) -> Program {
         .about("A lock service, used by the `lock` command")
         .suggest("lock backup -- echo locked");
     #[cfg(feature = "sim")]
-    let app = app.simulation(simulations::locks::simulation());
+    let app = app.simulation(simulations::locks::simulation().with_bounds());
     program.app(app)
 }
 
@@ -68,7 +68,7 @@ fn add_counter(program: Program) -> Program {
     let app =
         App::new("counter", Counter::default).about("A single counter: the example in the README");
     #[cfg(feature = "sim")]
-    let app = app.simulation(simulations::counter::simulation());
+    let app = app.simulation(simulations::counter::simulation().with_bounds());
     program.app(app)
 }
 

@@ -1,8 +1,8 @@
 //! Detects processes that reply to each other forever without making progress.
 //!
 //! An *exchange* is a chain of datagrams, each sent in response to the previous one. The checker
-//! limits its length. A new exchange starts with each timer, application or disk event, and
-//! whenever a process makes progress.
+//! bounds its length, and takes one that is far longer than the bound to be endless. A new exchange
+//! starts with each timer, application or disk event, and whenever a process makes progress.
 //!
 //! Routers need a special rule, because they queue a request until a worker's FEEDBACK message
 //! reports free capacity. The request then continues its own exchange, rather than the exchange of
@@ -19,6 +19,9 @@ use crate::flight::Party;
 /// Datagrams allowed beyond one large request and its reply. Covers proofs of identity,
 /// replication, and a search for the leader or a body among nine nodes.
 const EXTRA_DATAGRAMS: usize = 64;
+
+/// An exchange counts as endless at this multiple of its bound.
+const ENDLESS_FACTOR: u32 = 10;
 
 /// Tracks the length of the current exchange.
 #[derive(Debug)]
@@ -124,9 +127,17 @@ impl Exchanges {
         self.len + 1
     }
 
-    /// Checks that a datagram of kind `what` doesn't make the current exchange too long.
+    /// Describes the missed bound if a datagram of kind `what` is the first one beyond it.
+    pub fn missed_bound(&self, from: Party, what: &'static str) -> Option<String> {
+        let len = self.len;
+        (len == self.len_max).then(|| {
+            format!("a chain of {len} datagrams made no progress ({from} continued with {what})")
+        })
+    }
+
+    /// Checks that a datagram of kind `what` doesn't continue an endless exchange.
     pub fn check_sent(&self, from: Party, what: &'static str) -> Result {
-        if self.len < self.len_max {
+        if self.len < self.len_max.saturating_mul(ENDLESS_FACTOR) {
             Ok(())
         } else {
             Err(Violation::EndlessExchange {
@@ -158,9 +169,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exchange_is_found_one_past_the_limit() {
+    fn an_exchange_first_misses_its_bound_and_then_counts_as_endless() {
         let mut exchanges = Exchanges::new(3);
-        for _ in 0..2 * 3 + EXTRA_DATAGRAMS {
+        let bound = 2 * 3 + EXTRA_DATAGRAMS;
+        for len in 0..bound * ENDLESS_FACTOR as usize {
+            let missed = exchanges.missed_bound(Party::Gateway, "ack");
+            assert_eq!(missed.is_some(), len == bound);
             assert_eq!(exchanges.check_sent(Party::Gateway, "ack"), Ok(()));
             let position = exchanges.position();
             exchanges.end();

@@ -37,9 +37,6 @@ pub enum Violation {
         what: &'static str,
         len: u32,
     },
-    /// A fault-free cluster sent more than its timers and work account for.
-    #[error("traffic exceeded its budget: {what}")]
-    TooMuchTraffic { what: String },
     /// A packet protector broke a guarantee; see [`super::sealed`].
     #[error("the packet protector of {party} {what} (see docs/internals/protocol/keys.md)")]
     SealBroken { party: Party, what: String },
@@ -645,7 +642,7 @@ pub enum Violation {
     /// State hashes differ at the same index; see [`super::same_state`].
     #[error(
         "replicas diverged: at index {index}, the state hash is {found:016x} on {node}, but \
-         {known:016x} on another node (see \
+         {known:016x} on another node, so either the service or the framework may be at fault (see \
          docs/internals/protocol/invariants.md#same-log-same-state)"
     )]
     StatesDiffer {
@@ -863,6 +860,14 @@ pub enum Violation {
     /// Replicas differ after executing the same log; see [`crate::check()`].
     #[error("the service is not deterministic: {what}")]
     NotDeterministic { what: String },
+    /// Replicas differ, but copies of the service outside the cluster don't.
+    #[error(
+        "replicas differ: {what}\n  Copies of the service agree when they replay this log outside \
+         the cluster, so either the service or the framework may be at fault. If the service uses \
+         no clock, global variable or other input from its process, please report this as a bug in \
+         HovercRaft."
+    )]
+    UnexplainedDifference { what: String },
     /// The new build behaves differently before the version changes, or can't take over the state;
     /// see [`Check::upgrade_from`](crate::Check::upgrade_from).
     #[error("the upgrade is not safe: {what}")]

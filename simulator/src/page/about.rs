@@ -8,7 +8,7 @@ pub struct About {
     pub title: String,
     /// The seed that generated the run, if any.
     pub seed: Option<u64>,
-    /// `clean`, `safety`, `liveness`, `panic` or `undecided`.
+    /// `clean`, `safety`, `liveness`, `panic`, `undecided` or `bound`.
     pub verdict: String,
     /// The verdict as a sentence, shown at the end of a failed run that recorded no violation.
     pub verdict_text: String,

@@ -39,9 +39,17 @@ pub(super) fn to_json(recording: &Recording, about: &About) -> Value {
         .map(|moment| moment_json(moment, &columns))
         .collect();
     // A failed run that recorded no violation shows its verdict as a final event.
+    let failure = if about.verdict == "bound" {
+        EventKind::BoundMissed
+    } else {
+        EventKind::Violated
+    };
     let mut violation = recording
         .moments()
-        .position(|moment| moment.kind == EventKind::Violated);
+        .position(|moment| moment.kind == failure);
+    if let Some(index) = violation {
+        moments[index]["kind"] = json!("violation");
+    }
     let is_clean = about.verdict == "clean";
     if violation.is_none() && !is_clean {
         let at = recording.end.as_nanos();

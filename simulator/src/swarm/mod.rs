@@ -41,5 +41,5 @@ pub use phases::FurtherPhases;
 pub use report::Report;
 pub use search::explorer::{Explorer, PlannedRun};
 pub use seeds::seed_of;
-pub use timing::{HEAL_BOUND, POLL_INTERVAL};
+pub use timing::{HEAL_BOUND, POLL_INTERVAL, STALL_LIMIT, StallTimer};
 pub use verdict::{Verdict, VerdictKind};

@@ -4,7 +4,7 @@ use hovercraft_core::Mode;
 
 use super::service::exercised::Exercised;
 use super::verdict::Verdict;
-use crate::world::{CounterTotals, Faults, Traffic};
+use crate::world::{CounterTotals, Faults, MissedBound, Traffic};
 
 /// The outcome and statistics of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -15,6 +15,8 @@ pub struct Report {
     pub mode: Mode,
     /// The verdict.
     pub verdict: Verdict,
+    /// The first bound that the run missed, whatever its verdict.
+    pub missed_bound: Option<MissedBound>,
     /// Counts of injected faults.
     pub faults: Faults,
     /// Statistics per message kind.
@@ -48,6 +50,7 @@ impl Report {
             seed: options.seed,
             mode: options.cluster.mode,
             verdict,
+            missed_bound: None,
             faults: Default::default(),
             traffic: Default::default(),
             tally: Default::default(),
@@ -63,7 +66,16 @@ impl Report {
         }
     }
 
-    /// Returns whether the run failed. A history that was too hard to check isn't a failure.
+    /// Makes a missed bound the verdict of a finished run that is otherwise clean.
+    pub(super) fn judge_bounds(&mut self) {
+        if let (Verdict::Clean, Some(missed)) = (&self.verdict, &self.missed_bound) {
+            self.verdict = Verdict::MissedBound(missed.what.clone());
+            self.recent.clone_from(&missed.recent);
+        }
+    }
+
+    /// Returns whether the run failed either verdict. A history that was too hard to check isn't a
+    /// failure.
     pub fn has_failed(&self) -> bool {
         !matches!(self.verdict, Verdict::Clean | Verdict::Undecided(_))
     }

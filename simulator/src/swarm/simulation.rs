@@ -15,6 +15,7 @@ pub struct Simulation {
     plan: Arc<Plan>,
     phases: Option<&'static dyn FurtherPhases>,
     recorded_seeds: &'static str,
+    judges_bounds: bool,
 }
 
 #[doc(hidden)]
@@ -24,6 +25,7 @@ impl Simulation {
             plan: Arc::new(plan),
             phases: None,
             recorded_seeds: "",
+            judges_bounds: false,
         }
     }
 
@@ -34,6 +36,23 @@ impl Simulation {
             phases: Some(phases),
             ..self
         }
+    }
+
+    /// Also judges runs on the bounds for speed and traffic.
+    ///
+    /// Only the project's own simulations do. The bounds test the protocol, and a correct cluster
+    /// misses one now and then, so a service's author could do nothing about such a failure.
+    #[must_use]
+    pub fn with_bounds(self) -> Self {
+        Self {
+            judges_bounds: true,
+            ..self
+        }
+    }
+
+    /// Returns whether a run that misses a bound has that as its verdict.
+    pub fn judges_bounds(&self) -> bool {
+        self.judges_bounds
     }
 
     /// Sets the seeds known to detect mutants, as lines of a mutant's name and a seed.
@@ -88,6 +107,10 @@ impl Simulation {
             }
             _ => None,
         };
+        // This comes last, so that a missed bound can't keep a later phase from finding worse.
+        if self.judges_bounds {
+            report.judge_bounds();
+        }
         (report, failure.or(recorded))
     }
 

@@ -67,7 +67,7 @@ pub use node::hosts::Nodes;
 pub use node::starter::Launch;
 pub use program::{Program, SERVICE_NAME};
 pub use r2p2_seal::{Rotation, client_number};
-pub use record::observer::{Faults, Observer};
+pub use record::observer::{Faults, MissedBound, Observer};
 pub use record::tally::{CounterTotals, Tally};
 pub use role::aggregator::AggregatorMut;
 pub use role::gateway::GatewayMut;
@@ -518,6 +518,12 @@ impl World {
     /// Fails the run with a violation found by an external checker.
     pub fn report(&mut self, violation: Violation) {
         self.cx.record_verdict(Err(violation));
+    }
+
+    /// Records that the cluster missed a bound on speed or traffic. Unlike a violation, that
+    /// doesn't end the run. See docs/internals/simulation.md#two-verdicts.
+    pub fn miss_bound(&mut self, what: String) {
+        self.cx.observer.record_missed_bound(self.now(), what);
     }
 
     /// Stops recording and returns the recording, if any.

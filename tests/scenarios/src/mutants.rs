@@ -12,10 +12,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use hovercraft_core::mutation::{self, Mutation};
-use lab::swarm::{self, registers};
+use lab::swarm::{self, LongRegisters, registers};
+use simulator::Simulation;
 use simulator::swarm::search::mutants::{hunt, kind, run_mutated};
 use simulator::swarm::search::shrink::shrink;
-use simulator::swarm::{Case, Report, Verdict};
+use simulator::swarm::{Case, Report, Verdict, seed_of};
 
 /// Seed of the swarm.
 const SWARM: u64 = 1;
@@ -154,6 +155,40 @@ fn a_good_first_seed_ends_the_search_and_a_stale_one_costs_one_run() {
         (0..).find(|seed| run_mutated(&registers(), *seed, mutation).verdict == Verdict::Clean);
     let late = hunt(&registers(), mutation, stale, 1, |runs| runs < plain.runs);
     assert_eq!((late.runs, &late.found), (plain.runs + 1, &plain.found));
+}
+
+/// Returns the first run with `mutation` whose verdict has this name.
+fn find_verdict(simulation: &Simulation, mutation: Mutation, name: &str) -> Report {
+    let recorded = registers().recorded_seed(mutation.name());
+    let others = (0..RUNS_MAX).map(|number| seed_of(SWARM, number));
+    (recorded.into_iter().chain(others))
+        .map(|seed| run_mutated(simulation, seed, mutation))
+        .find(|report| report.verdict.name() == name)
+        .unwrap_or_else(|| panic!("no run with {mutation} has the verdict `{name}`"))
+}
+
+#[test]
+fn a_missed_bound_fails_our_own_runs_but_not_those_of_a_user() {
+    // Credits only return at their deadline, so requests are dropped for a while.
+    let mutation = Mutation::FeedbackForgotten;
+    let users = Simulation::from(swarm::check_of(LongRegisters::<2>::default));
+    let ours = find_verdict(&users.clone().with_bounds(), mutation, "bound");
+    assert!(ours.has_failed());
+
+    let theirs = run_mutated(&users, ours.seed, mutation);
+    assert_eq!((theirs.verdict, theirs.trace), (Verdict::Clean, ours.trace));
+}
+
+#[test]
+fn a_run_continues_past_a_missed_bound_and_finds_an_endless_stall() {
+    let report = find_verdict(&registers(), Mutation::MessagesNotRetransmitted, "liveness");
+    let missed = report.missed_bound.expect("the bound is missed first");
+    assert!(missed.what.starts_with("after 20s, "), "{}", missed.what);
+    assert!(
+        report.verdict.to_string().contains("after 60s, "),
+        "{}",
+        report.verdict
+    );
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Short swarms, and the seeds of runs that once failed.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
@@ -7,8 +9,8 @@ use lab::swarm::{self, registers};
 use prerequisites::sample;
 use simulator::checkers::Violation;
 use simulator::swarm::search::coverage::STATES;
-use simulator::swarm::{Case, Verdict, seed_of};
-use simulator::{Registers, Simulation};
+use simulator::swarm::{Case, STALL_LIMIT, StallTimer, Verdict, seed_of};
+use simulator::{Registers, Simulation, World, WorldConfig};
 
 #[test]
 #[ignore = "second tier"]
@@ -64,6 +66,32 @@ fn a_logged_error_fails_the_run_immediately() {
 }
 
 #[test]
+fn a_wait_is_in_time_or_late_or_stalled() {
+    // Waits with a bound of 1 s for something that takes `time`. Returns the stall and the miss.
+    let wait_for = |time: Duration| {
+        let config = WorldConfig {
+            collect: true,
+            ..WorldConfig::new(1, 1)
+        };
+        let mut world = World::new(config, Registers::default);
+        let end = world.now() + time;
+        let unfinished = |world: &World| (world.now() < end).then(|| "it goes on".to_owned());
+        let result = StallTimer::start(&world, Duration::from_secs(1)).wait(&mut world, unfinished);
+        let missed = world.observer().missed_bound();
+        (result.err(), missed.map(|missed| missed.what.clone()))
+    };
+    let late = Some("after 1s, it goes on".to_owned());
+    let stalled = Some("after 60s, it goes on".to_owned());
+
+    assert_eq!(wait_for(Duration::from_secs(1)), (None, None));
+    assert_eq!(wait_for(STALL_LIMIT), (None, late.clone()));
+    assert_eq!(
+        wait_for(STALL_LIMIT + Duration::from_nanos(1)),
+        (stalled, late)
+    );
+}
+
+#[test]
 fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in sample(0..10, 1) {
@@ -108,6 +136,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
+        // False alarm: a direct read to a deaf leader took longer than a session of 121.5 ms.
+        826_029_795_612,
         // An archiver resumed after a base while the clock stood still, and estimated times that
         // were too early.
         993_813_404_404,
@@ -181,9 +211,6 @@ fn recent_seeds_are_clean() {
         705_733_477_547,
         // False alarm: a deaf leader missed a read, and the check dropped its first `Fixed` copy.
         73_210_573_861,
-        // False alarm: the followers first contacted the aggregator while traffic was being
-        // measured.
-        573_290_708_896,
         // A deaf leader replied from its cache, and never heard the client pull the large reply.
         771_861_958_785,
         // The members stopped retaining their logs for a follower, so every snapshot was too old
@@ -251,8 +278,6 @@ fn recent_seeds_are_clean() {
         // A client mistook the unicast copies of its own large requests for a queue, and used half
         // of its link.
         1_040_287_813_045,
-        // False alarm: after several clock jumps, a router refused FEEDBACK and ran out of credits.
-        831_333_411_850,
         // False alarm: a router knew a worker only from its predecessor's late registration.
         835_422_442_998,
         // False alarm: a removed node had stopped, so it counted no ignored message.
@@ -270,15 +295,10 @@ fn recent_seeds_are_clean() {
         434_577_082_467,
         // False alarm: a three-entry log had dropped the entry whose reply the dead leader owed.
         1_010_734_573_825,
-        // False alarm: the first Append to a lagging follower was lost.
-        18_442_247_536_596_867_271,
         // Nodes answered copies whose clients had timed out, and so ordered nothing for 2 s.
         602_853_889_633,
         // A follower in step got entries from the leader's WAL at a rate of one read per timeout.
         193_870_509_926,
-        // False alarm: 126 messages overtook a reply, and a packet protector's window holds only 64
-        // packets.
-        249_459_186_776,
         // False alarm: a replier needed a snapshot, and had asked a dead node for it.
         18_442_242_590_492_043_160,
         // False alarm: a power loss with `os` durability kept a segment's removal, but lost the
@@ -291,9 +311,6 @@ fn recent_seeds_are_clean() {
         // False alarm: only the first operation of a sealed bundle counted as sent from behind a
         // NAT.
         18_442_242_653_345_331_990,
-        // False alarm: a deaf leader behind a gateway with one credit answered slowly, but
-        // steadily.
-        453_074_462_244,
         // A power loss with `os` durability left batches from the next segment in the spare file.
         18_442_242_177_836_884_078,
         // A process was accepted before it had stored anything, while its disk still named its
@@ -331,6 +348,30 @@ fn recent_seeds_are_clean() {
             report.verdict,
             Verdict::Clean,
             "cargo lab sim replay --seed {seed}"
+        );
+    }
+}
+
+/// Runs in which a correct cluster may miss a bound, which must not count as a failure to recover.
+#[test]
+fn outlier_seeds_are_clean_apart_from_bounds() {
+    let seeds = [
+        // The followers first contacted the aggregator while traffic was being measured.
+        573_290_708_896,
+        // After several clock jumps, a router refused FEEDBACK and ran out of credits.
+        831_333_411_850,
+        // The first Append to a lagging follower was lost.
+        18_442_247_536_596_867_271,
+        // A deaf leader behind a gateway with one credit answered slowly, but steadily.
+        453_074_462_244,
+        // A packet protector rejected a reply that 126 events had overtaken.
+        249_459_186_776,
+    ];
+    for seed in sample(seeds, 1) {
+        let verdict = swarm::run(seed).verdict;
+        assert!(
+            matches!(verdict, Verdict::Clean | Verdict::MissedBound(_)),
+            "cargo lab sim replay --seed {seed}: {verdict}"
         );
     }
 }

@@ -66,14 +66,12 @@ fn a_swarm_continues_from_its_file() {
         let args = [
             "sim",
             "swarm",
-            "--runs",
-            "3",
             "--resume",
             path.to_str().expect("the path is text"),
         ];
         run_lab(args.into_iter().chain(more.split_whitespace()))
     };
-    let [first, second, other] = ["--seed 3", "", "--seed 4"].map(swarm);
+    let [first, second, other] = ["--seed 3 --runs 3", "--runs 5", "--seed 4"].map(swarm);
     std::fs::remove_file(&path).expect("the swarm has written its file");
 
     assert_eq!([first.code, second.code, other.code], [0, 0, 2].map(Some));
@@ -82,13 +80,13 @@ fn a_swarm_continues_from_its_file() {
         "{}",
         second.stdout
     );
-    assert!(
-        second
-            .stdout
-            .contains("6 runs since the first start, 0 failed"),
-        "{}",
-        second.stdout
-    );
+    for line in [
+        "\n2 runs, ",
+        "\nsafety and recovery: failed in 0 of 5 runs\n",
+        "\nbounds on speed and traffic: missed in 0 of 5 runs\n",
+    ] {
+        assert!(second.stdout.contains(line), "{}", second.stdout);
+    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod single;
 mod summary;
 mod swarm;
 mod target;
+mod verdicts;
 
 use std::process::ExitCode;
 
@@ -34,7 +35,8 @@ pub use self::target::Simulations;
 #[command(
     after_help = "Exit codes: 0 no failure, 1 an invariant was violated or an error was logged, 2 \
                   invalid arguments, 3 no recovery after the faults, 4 panic, 5 the history was \
-                  too complex to check.\n\n\
+                  too complex to check, 6 bounds on speed or traffic were missed (only for \
+                  HovercRaft's own services).\n\n\
     Examples:\n  hovercraft sim run --seed 7                the seed also chooses the mode and the \
                   size\n  hovercraft sim run --seed 7 --mode hovercraft --with nodes=3\n  \
                   hovercraft sim replay --seed 7             repeat the run and print its last \

@@ -12,6 +12,7 @@ const EXIT_SAFETY: u8 = 1;
 const EXIT_LIVENESS: u8 = 3;
 const EXIT_PANIC: u8 = 4;
 pub(crate) const EXIT_UNDECIDED: u8 = 5;
+pub(crate) const EXIT_BOUND: u8 = 6;
 
 const RECENT_EVENTS_SHOWN: usize = 30;
 
@@ -22,6 +23,7 @@ pub(crate) fn exit_code(verdict: &Verdict) -> ExitCode {
         Verdict::Liveness(_) => EXIT_LIVENESS,
         Verdict::Panic(_) => EXIT_PANIC,
         Verdict::Undecided(_) => EXIT_UNDECIDED,
+        Verdict::MissedBound(_) => EXIT_BOUND,
     })
 }
 
@@ -39,8 +41,12 @@ pub(crate) fn print_with_events(target: Target<'_>, case: &Case, report: &Report
 }
 
 fn print_events(report: &Report) {
+    let events = match report.verdict {
+        Verdict::MissedBound(_) => "events before the missed bound",
+        _ => "last events",
+    };
     say(format!(
-        "last events (the run took {:.3} ms of virtual time):",
+        "{events} (the run took {:.3} ms of virtual time):",
         report.time.as_secs_f64() * 1e3
     ));
     let first_shown = report.recent.len().saturating_sub(RECENT_EVENTS_SHOWN);

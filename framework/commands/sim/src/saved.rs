@@ -6,13 +6,10 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_commands::output::Failure;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use simulator::swarm::{Case, Report};
+use serde_json::json;
+use simulator::swarm::Verdict;
 
-use crate::target::Target;
-
-/// Failed runs beyond this many are only counted.
-const FAILED_MAX: usize = 1_000;
+use crate::verdicts::Verdicts;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SavedSwarm {
@@ -26,8 +23,7 @@ pub(crate) struct SavedSwarm {
     /// Runs after `next` that have already finished.
     #[serde(skip)]
     ended: BTreeSet<u64>,
-    failed_count: u64,
-    failed: Vec<Value>,
+    verdicts: Verdicts,
 }
 
 impl SavedSwarm {
@@ -86,39 +82,26 @@ impl SavedSwarm {
         self.next
     }
 
-    pub(crate) fn failed_count(&self) -> u64 {
-        self.failed_count
+    pub(crate) fn verdicts(&self) -> &Verdicts {
+        &self.verdicts
     }
 
-    /// Records a finished run, and saves immediately if it failed.
+    /// Records a finished run, and saves immediately unless it was clean.
     pub(crate) fn record(
         &mut self,
-        target: Target<'_>,
         number: u64,
-        failed: Option<(&Case, &Report)>,
+        seed: u64,
+        verdict: &Verdict,
     ) -> Result<(), Failure> {
         self.ended.insert(number);
         while self.ended.remove(&self.next) {
             self.next += 1;
         }
 
-        let Some((case, report)) = failed else {
-            return Ok(());
-        };
-        let replay = target.replay_command(case);
-        // A resumed swarm may repeat runs that had finished out of order.
-        if self.failed.iter().any(|entry| entry["replay"] == replay) {
+        if *verdict == Verdict::Clean {
             return Ok(());
         }
-
-        self.failed_count += 1;
-        if self.failed.len() < FAILED_MAX {
-            self.failed.push(json!({
-                "replay": replay,
-                "verdict": report.verdict.name(),
-                "detail": report.verdict.to_string(),
-            }));
-        }
+        self.verdicts.add(seed, verdict);
         self.save()
     }
 
@@ -133,35 +116,31 @@ impl SavedSwarm {
 
 #[cfg(test)]
 mod tests {
-    use simulator::swarm;
-
     use super::*;
 
     #[test]
     fn a_swarm_continues_where_it_ended_and_keeps_failed_runs() {
         let path =
             std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
-        let registers = crate::target::registers();
-        let target = Target::new(&registers);
         let mut saved = SavedSwarm::open(&path, None, "", 7).expect("the file is new");
-        let case = Case::of(3);
-        let report = registers.run(&Case::of(swarm::seed_of(1, 1)));
+        let stall = Verdict::Liveness("there is no leader".to_owned());
+        let late = Verdict::MissedBound("there is no leader yet".to_owned());
+        let writable = "the directory is writable";
 
-        saved.record(target, 1, None).expect("nothing is written");
+        saved.record(1, 11, &Verdict::Clean).expect(writable);
         assert_eq!(saved.next(), 0);
-        saved
-            .record(target, 0, Some((&case, &report)))
-            .expect("the directory is writable");
+        saved.record(0, 10, &stall).expect(writable);
+        saved.record(3, u64::MAX, &late).expect(writable);
 
-        let again = SavedSwarm::open(&path, None, "", 8).expect("the file is valid");
+        // Run 2 never finished, so run 3 is repeated.
+        let mut again = SavedSwarm::open(&path, None, "", 8).expect("the file is valid");
+        assert_eq!((again.seed(), again.next()), (7, 2));
+        again.record(2, 12, &late).expect(writable);
+        again.record(3, u64::MAX, &late).expect(writable);
+        let verdicts = again.verdicts();
         assert_eq!(
-            (
-                again.seed(),
-                again.next(),
-                again.failed_count(),
-                again.failed.len()
-            ),
-            (7, 2, 1, 1)
+            (again.next(), verdicts.failed(), verdicts.missed_bounds()),
+            (4, 1, 2)
         );
 
         assert!(

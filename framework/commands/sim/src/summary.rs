@@ -10,11 +10,12 @@ use simulator::swarm::Report;
 use simulator::swarm::search::coverage::STATES;
 
 use crate::report;
+use crate::verdicts::Verdicts;
 
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) runs: u64,
-    pub(crate) failed: u64,
+    pub(crate) verdicts: Verdicts,
     pub(crate) delivered: u64,
     operations: u64,
     answered: u64,
@@ -73,9 +74,7 @@ impl Summary {
         self.guards.add_run();
 
         self.runs += 1;
-        if report.has_failed() {
-            self.failed += 1;
-        }
+        self.verdicts.add(report.seed, &report.verdict);
         self.delivered += report.delivered;
         self.operations += report.operations;
         self.answered += report.answered;
@@ -178,6 +177,7 @@ impl Summary {
             "never_ran": self.exercised.never_ran(),
             "never_succeeded": self.exercised.never_succeeded(),
             "undecided": self.undecided,
+            "verdicts": self.verdicts,
         })
     }
 }

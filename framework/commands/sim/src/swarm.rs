@@ -1,5 +1,7 @@
 //! `sim swarm`: runs simulations on all cores until one fails, or logs failures to a file and keeps
 //! going.
+//!
+//! A missed bound only stops a swarm with a fixed seed. Other swarms judge the rate of such runs.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -7,19 +9,18 @@ use std::process::ExitCode;
 use std::sync::{Condvar, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
-use hovercraft_commands::output::{
-    EXIT_FAILED, Failure, group_digits, pluralize, say, tell, tell_progress,
-};
+use hovercraft_commands::output::{Failure, group_digits, pluralize, say, tell, tell_progress};
 use r2p2_udp::Clock;
 use serde_json::Value;
 use simulator::swarm::{Case, Explorer, Overrides, PlannedRun, Report, Verdict};
 
 use crate::overrides::{OverrideArgs, parse_seed};
-use crate::report::{self, EXIT_UNDECIDED};
+use crate::report;
 use crate::saved::SavedSwarm;
 use crate::shrink::ShrinkArgs;
 use crate::summary::Summary;
 use crate::target::{Target, TargetArgs};
+use crate::verdicts::Verdicts;
 
 const UNPOISONED: &str = "no thread panics while it holds the lock";
 const RUNS_DEFAULT: u64 = 1000;
@@ -28,7 +29,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Run many simulations on all cores, until one fails.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Swarm {
-    /// Number of runs, at least 1 [default: 1000; unlimited with --minutes or --hours].
+    /// Number of runs, including those before a --resume [default: 1000; unlimited with --minutes
+    /// or --hours].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     runs: Option<u64>,
     /// Time limit in minutes, such as 5 or 0.5 [default: none].
@@ -37,8 +39,8 @@ pub(crate) struct Swarm {
     /// Time limit in hours, such as 12 or 0.5.
     #[arg(long, value_parser = parse_hours, conflicts_with = "minutes")]
     hours: Option<Duration>,
-    /// Resume the swarm saved in this file, or start one. Failed runs are saved there as they
-    /// occur, and do not stop the swarm.
+    /// Resume the swarm saved in this file, or start one. Failed runs are saved there, grouped by
+    /// cause, and do not stop the swarm.
     #[arg(long, value_name = "FILE", conflicts_with = "json")]
     resume: Option<PathBuf>,
     /// Seed that all run seeds are derived from, decimal or hexadecimal [default: random].
@@ -82,6 +84,18 @@ impl Swarm {
         self.minutes.or(self.hours)
     }
 
+    /// Returns whether a run with this verdict stops the swarm.
+    fn stops_at(&self, verdict: &Verdict) -> bool {
+        match verdict {
+            _ if self.resume.is_some() => false,
+            Verdict::Clean | Verdict::Undecided(_) => false,
+            // A correct cluster misses a bound now and then. Fixed seeds are known not to, so
+            // there it means that the code has changed.
+            Verdict::MissedBound(_) => self.seed.is_some(),
+            Verdict::Safety(_) | Verdict::Liveness(_) | Verdict::Panic(_) => true,
+        }
+    }
+
     pub(crate) fn run(&self) -> Result<ExitCode, Failure> {
         let target = self.target.target()?;
         let overrides = self.overrides.overrides(target.simulation)?;
@@ -105,16 +119,11 @@ impl Swarm {
         if let Some(saved) = saved {
             let saved = saved.into_inner().expect(UNPOISONED);
             saved.save()?;
-            print_coverage(target, &summary, &overrides);
+            print_coverage(&summary);
             print_totals(&summary);
-
-            let failed = saved.failed_count();
-            say(format!(
-                "{} runs since the first start, {} failed",
-                group_digits(saved.next()),
-                group_digits(failed)
-            ));
-            return Ok(ExitCode::from(if failed == 0 { 0 } else { EXIT_FAILED }));
+            say("\nsince the first start:");
+            print_verdicts(target, &overrides, saved.verdicts(), saved.next());
+            return Ok(saved.verdicts().exit_code(saved.next()).into());
         }
 
         if let Some(report) = failed {
@@ -124,13 +133,11 @@ impl Swarm {
         if self.json {
             print_json(&summary, swarm_seed, Value::Null);
         } else {
-            print_coverage(target, &summary, &overrides);
+            print_coverage(&summary);
             print_totals(&summary);
+            print_verdicts(target, &overrides, &summary.verdicts, summary.runs);
         }
-        if !summary.undecided.is_empty() {
-            return Ok(ExitCode::from(EXIT_UNDECIDED));
-        }
-        Ok(ExitCode::SUCCESS)
+        Ok(summary.verdicts.exit_code(summary.runs).into())
     }
 
     /// Prints the run that stopped the swarm, shrinks it, and returns the exit code for its
@@ -148,7 +155,7 @@ impl Swarm {
             overrides,
         };
         if !self.json {
-            print_coverage(target, summary, &case.overrides);
+            print_coverage(summary);
             say(target.simulation.describe(&case));
             report::print_with_events(target, &case, report);
         }
@@ -197,7 +204,7 @@ impl Swarm {
             overrides,
             saved,
             clock,
-            run_number_end: runs.unwrap_or(u64::MAX).saturating_add(first_run),
+            run_number_end: runs.unwrap_or(u64::MAX),
             seeds: SeedDispenser::new(swarm_seed, first_run),
             summary: Mutex::default(),
             first_failure: OnceLock::new(),
@@ -275,8 +282,7 @@ impl Shared<'_> {
         }
     }
 
-    /// Adds a finished run to the summary. A failure is saved if there is a file, and otherwise
-    /// stops the swarm.
+    /// Adds a finished run to the summary and to the file, if any, or stops the swarm at it.
     fn record(&self, number: u64, case: &Case, report: Report) {
         let mut summary = self.summary.lock().expect(UNPOISONED);
         summary.add(&report);
@@ -284,27 +290,20 @@ impl Shared<'_> {
             summary.undecided.push(case.seed);
         }
 
-        let Some(saved) = self.saved else {
-            if report.has_failed() {
-                _ = self.first_failure.set(report);
-            }
+        if self.args.stops_at(&report.verdict) {
+            _ = self.first_failure.set(report);
             return;
-        };
-
-        // Undecided runs are saved like failures, so that they don't get lost.
-        let mut failure = None;
-        if report.verdict != Verdict::Clean {
-            say(format!(
-                "{}: {}",
-                report.verdict.name(),
-                self.target.replay_command(case)
-            ));
-            failure = Some((case, &report));
         }
 
-        let mut saved = saved.lock().expect(UNPOISONED);
-        if let Err(error) = saved.record(self.target, number, failure) {
-            _ = self.save_error.set(error);
+        if report.verdict != Verdict::Clean && !self.args.json {
+            let replay = self.target.replay_command(case);
+            say(format!("{}: {replay}", report.verdict.name()));
+        }
+        if let Some(saved) = self.saved {
+            let mut saved = saved.lock().expect(UNPOISONED);
+            if let Err(error) = saved.record(number, case.seed, &report.verdict) {
+                _ = self.save_error.set(error);
+            }
         }
     }
 
@@ -334,9 +333,13 @@ impl Shared<'_> {
         let runs = group_digits(self.summary.lock().expect(UNPOISONED).runs);
         let saved = saved.lock().expect(UNPOISONED);
         let total = group_digits(saved.next());
-        let failed = group_digits(saved.failed_count());
+        let failed = group_digits(saved.verdicts().failed());
+        let missed = match saved.verdicts().missed_bounds() {
+            0 => String::new(),
+            count => format!(", {} missed a bound", group_digits(count)),
+        };
         say(format!(
-            "{minutes} min: {runs} runs now, {total} in total, {failed} failed"
+            "{minutes} min: {runs} runs now, {total} in total, {failed} failed{missed}"
         ));
 
         // We retry in a minute, and the final save reports any error.
@@ -350,7 +353,7 @@ fn print_json(summary: &Summary, swarm_seed: u64, failed: Value) {
     say(json);
 }
 
-fn print_coverage(target: Target<'_>, summary: &Summary, overrides: &Overrides) {
+fn print_coverage(summary: &Summary) {
     for table in summary.tables() {
         say(format!("{table}\n"));
     }
@@ -370,27 +373,26 @@ fn print_coverage(target: Target<'_>, summary: &Summary, overrides: &Overrides) 
     } else {
         say(&summary.exercised);
     }
+}
 
-    for &seed in &summary.undecided {
-        let case = Case {
-            seed,
-            overrides: overrides.clone(),
-        };
-        say(format!(
-            "undecided, the history is too complex to check: {}",
-            target.replay_command(&case)
-        ));
+fn print_verdicts(target: Target<'_>, overrides: &Overrides, verdicts: &Verdicts, runs: u64) {
+    let replay = |seed| {
+        let overrides = overrides.clone();
+        target.replay_command(&Case { seed, overrides })
+    };
+    for cause in verdicts.describe_causes(replay) {
+        say(cause);
+    }
+
+    say(verdicts.describe_first_verdict(runs));
+    if target.simulation.judges_bounds() {
+        say(verdicts.describe_second_verdict(runs));
     }
 }
 
 fn print_totals(summary: &Summary) {
-    let verdict = match summary.failed {
-        0 if summary.undecided.is_empty() => "all clean".to_owned(),
-        0 => "none failed, some undecided".to_owned(),
-        failed => format!("{} failed", group_digits(failed)),
-    };
     say(format!(
-        "{} runs, {} datagrams, {:.0} s of virtual time: {verdict}",
+        "{} runs, {} datagrams, {:.0} s of virtual time",
         group_digits(summary.runs),
         group_digits(summary.delivered),
         summary.virtual_time.as_secs_f64(),
@@ -451,6 +453,20 @@ fn random_seed() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missed_bound_stops_only_a_fixed_swarm_and_nothing_stops_a_saved_one() {
+        let stops = |arguments: &str| {
+            let command = <Swarm as clap::Args>::augment_args(clap::Command::new("swarm"));
+            let matches = command.get_matches_from(arguments.split(' '));
+            let swarm = <Swarm as clap::FromArgMatches>::from_arg_matches(&matches).unwrap();
+            [Verdict::MissedBound, Verdict::Liveness]
+                .map(|verdict| swarm.stops_at(&verdict(String::new())))
+        };
+        assert_eq!(stops("swarm --seed 1"), [true, true]);
+        assert_eq!(stops("swarm"), [false, true]);
+        assert_eq!(stops("swarm --seed 1 --resume round.json"), [false, false]);
+    }
 
     #[test]
     fn minutes_are_parsed() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::World;
 use crate::swarm::options::Options;
-use crate::swarm::timing::{HEAL_BOUND, POLL_INTERVAL};
+use crate::swarm::timing::{HEAL_BOUND, POLL_INTERVAL, StallTimer};
 use crate::swarm::workload::Workload;
 
 const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -44,7 +44,7 @@ pub(super) fn finish(
         }
     }
 
-    let mut end = world.now();
+    let mut stall_timer = StallTimer::start(world, HEAL_BOUND);
     let mut fewest_missing = usize::MAX;
     while world.observer().violation().is_none() {
         // Nodes retransmit only a few events at a time, so any progress resets the deadline.
@@ -53,7 +53,7 @@ pub(super) fn finish(
             .map(|events| workload.sessions.undelivered(events.session, events.count))
             .sum();
         if missing < fewest_missing {
-            end = world.now() + HEAL_BOUND;
+            stall_timer = StallTimer::start(world, HEAL_BOUND);
             fewest_missing = missing;
         }
 
@@ -67,18 +67,15 @@ pub(super) fn finish(
                 && workload.sessions.undelivered(events.session, events.count) > 0
         });
 
-        match (timer, undelivered) {
+        let what = match (timer, undelivered) {
             (None, None) => break,
-            _ if world.now() < end => world.run_for(POLL_INTERVAL),
-            (Some(at), _) => {
-                return Err(format!(
-                    "the timer for {at:?} does not fire in an idle cluster"
-                ));
-            }
+            (Some(at), _) => format!("the timer for {at:?} has not fired in an idle cluster"),
             (_, Some(SentEvents { client, count, .. })) => {
-                return Err(format!("client {client} never receives message {count}"));
+                format!("client {client} has not received event {count}")
             }
-        }
+        };
+        stall_timer.check(world, &what)?;
+        world.run_for(POLL_INTERVAL);
         workload.check_sessions(options, world);
     }
     Ok(())

@@ -12,7 +12,7 @@ use r2p2::Instant;
 use r2p2::wire::{HEADER_LEN, SEAL_LEN};
 
 use crate::World;
-use crate::checkers::{self, Violation};
+use crate::swarm::timing::StallTimer;
 use crate::world::{Sent, Traffic};
 
 /// Allowance for imprecise timers, and for timeouts that fire just before the reply arrives.
@@ -27,17 +27,18 @@ const EMPTY_MESSAGE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 12 * 8;
 const BYTES_PER_MEMBER: usize = 64;
 
 const IDLE_MEASUREMENT_TICKS: u32 = 50;
-/// Deadline for traffic to fall to the idle level. A follower may wait 7 s for a snapshot.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Bound on the time for traffic to fall to the idle level. A follower may wait 7 s for a snapshot.
+const IDLE_BOUND: Duration = Duration::from_secs(8);
 
-pub(super) fn await_idle(world: &mut World, is_impaired: bool) -> checkers::Result {
-    let end = world.now() + IDLE_TIMEOUT;
+/// Runs until the traffic has fallen to the idle level. Fails if it never does.
+pub(super) fn await_idle(world: &mut World, is_impaired: bool) -> Result<(), String> {
+    let timer = StallTimer::start(world, IDLE_BOUND);
     loop {
         let meter = Meter::start(world);
         world.run_for(world.config().node.timing.tick * IDLE_MEASUREMENT_TICKS);
-        let result = meter.check(world, "an idle cluster", &[], is_impaired);
-        if result.is_ok() || world.now() >= end || world.observer().violation().is_some() {
-            return result;
+        match meter.check(world, "an idle cluster", &[], is_impaired) {
+            Ok(()) => return Ok(()),
+            Err(excess) => timer.check(world, &excess)?,
         }
     }
 }
@@ -88,7 +89,7 @@ impl Meter {
     /// Fails if the traffic since the start, during which clients ran `operations`, exceeds the
     /// budget.
     ///
-    /// `what` describes the cluster in a violation. Set `is_impaired` under a lasting fault, when
+    /// `what` describes the cluster in the error. Set `is_impaired` under a lasting fault, when
     /// any follower may need unicast copies.
     pub fn check(
         &self,
@@ -96,7 +97,7 @@ impl Meter {
         what: &str,
         operations: &[Lengths],
         is_impaired: bool,
-    ) -> checkers::Result {
+    ) -> Result<(), String> {
         // A client without operations must not probe.
         let probing = if operations.is_empty() {
             0
@@ -129,7 +130,7 @@ impl Meter {
         what: &str,
         count: usize,
         len: usize,
-    ) -> checkers::Result {
+    ) -> Result<(), String> {
         let prices = Prices::of(world, true, self.probing_clients(world));
         let per_piece = prices.message(len) + prices.message(0) * 3.0;
         self.check_budget(world, what, per_piece * count as f64, &prices)
@@ -154,7 +155,7 @@ impl Meter {
         what: &str,
         work: Cost,
         prices: &Prices,
-    ) -> checkers::Result {
+    ) -> Result<(), String> {
         let time = world.now().since(self.since);
         let sent = self.sent(world);
         let entries = last_index(world).saturating_sub(self.last);
@@ -178,17 +179,15 @@ impl Meter {
         let kinds: Vec<String> = kinds
             .map(|(kind, count)| format!("{count} {kind}"))
             .collect();
-        Err(Violation::TooMuchTraffic {
-            what: format!(
-                "{what} sends {} datagrams with {} bytes in {time:?} and for {entries} entries, \
-                 but needs at most {:.0} with {:.0} bytes; the receivers get {}",
-                sent.datagrams,
-                sent.bytes,
-                budget.datagrams,
-                budget.bytes,
-                kinds.join(", ")
-            ),
-        })
+        Err(format!(
+            "{what} sends {} datagrams with {} bytes in {time:?} and for {entries} entries, \
+             but needs at most {:.0} with {:.0} bytes; the receivers get {}",
+            sent.datagrams,
+            sent.bytes,
+            budget.datagrams,
+            budget.bytes,
+            kinds.join(", ")
+        ))
     }
 }
 

@@ -20,7 +20,7 @@ use super::faults::neighbour::Neighbour;
 use super::faults::{damage, leaps};
 use super::operators::disk_space;
 use super::operators::quota::QuotaOperator;
-use super::options::{LastingFault, Options};
+use super::options::Options;
 use super::report::Report;
 use super::service::age::Age;
 use super::service::executed::Logs;
@@ -28,7 +28,7 @@ use super::service::exercised::Exercised;
 use super::service::judge;
 use super::service::observed::Observed;
 use super::service::plan::Plan;
-use super::timing::{HEAL_BOUND, POLL_INTERVAL};
+use super::timing::{HEAL_BOUND, POLL_INTERVAL, StallTimer};
 use super::verdict::Verdict;
 use super::workload::{Workload, age_of_client};
 use crate::checkers::Violation;
@@ -52,7 +52,8 @@ pub trait FurtherPhases: Sync {
     fn describe(&self, case: &Case) -> String;
 
     /// Runs the phases of `case`, whose main run used `options`, and adds the results to `report`.
-    /// Returns the recording of a failed phase.
+    /// Returns the recording of a phase that failed, or else of one that was the first to miss a
+    /// bound.
     fn run(
         &self,
         case: &Case,
@@ -113,6 +114,7 @@ pub(crate) fn run_plan(
         seed: options.seed,
         mode: options.cluster.mode,
         verdict,
+        missed_bound: world.and_then(|world| world.observer().missed_bound().cloned()),
         faults: world
             .map(|world| world.observer().faults())
             .unwrap_or_default(),
@@ -247,11 +249,8 @@ fn run_phases(
         result =
             result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
     }
-    if options.ending.idle
-        && result.is_ok()
-        && let Err(violation) = budget::await_idle(world, !injector.affected().is_empty())
-    {
-        world.report(violation);
+    if options.ending.idle {
+        result = result.and_then(|()| budget::await_idle(world, !injector.affected().is_empty()));
     }
     if options.ending.final_leaps && result.is_ok() && is_clean(world, workload, watch) {
         workload.check_sessions(options, world);
@@ -302,7 +301,7 @@ fn run_faults(
 }
 
 /// Runs until the cluster has recovered and answered all clients. Returns whatever is still missing
-/// after [`HEAL_BOUND`].
+/// if that stalls.
 fn recover(
     options: &Options,
     world: &mut World,
@@ -310,13 +309,8 @@ fn recover(
     injector: &mut Injector,
     watch: &ErrorWatch,
 ) -> Option<String> {
-    // With a deaf leader, each request needs a ForwardIds message. A gateway may admit only one
-    // request at a time, too few for the leader to notice that it's deaf, and meanwhile the
-    // rejected clients back off.
-    let is_slow =
-        options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
-    let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
-    let end = world.now() + bound;
+    let mut timer = StallTimer::start(world, HEAL_BOUND);
+    let mut replies = workload.successful_replies;
     let restore_data_at = world.now() + damage::UNAIDED_RECOVERY_TIMEOUT;
     // A router may still list a dead worker whose goodbye is in flight.
     let earliest_end = if options.router().is_some() {
@@ -325,7 +319,6 @@ fn recover(
         world.now()
     };
 
-    let mut unrecovered = None;
     let mut stable_leader = StableLeader::default();
     while is_clean(world, workload, watch) {
         injector.act(options, world);
@@ -335,25 +328,28 @@ fn recover(
         }
         disk_space::free_space_if_needed(world, injector.affected(), workload.is_done(options));
 
+        // A cluster that keeps answering is only slow, such as a deaf leader behind a gateway that
+        // admits one request at a time.
+        if workload.successful_replies > replies {
+            replies = workload.successful_replies;
+            timer.record_progress(world);
+        }
         if let Some(what) = stable_leader.overdue_request(world, options.cluster.tick) {
-            return Some(what);
+            world.miss_bound(what);
         }
-        unrecovered = unfinished(options, world, workload, injector);
-        if (unrecovered.is_none() && world.now() >= earliest_end) || world.now() >= end {
-            break;
+        match unfinished(options, world, workload, injector) {
+            None if world.now() >= earliest_end => break,
+            None => {}
+            Some(what) => {
+                if let Err(stall) = timer.check(world, &what) {
+                    return Some(stall + &reasons_not_ready(world));
+                }
+            }
         }
-        let next = end
-            .min(workload.next_action_at())
-            .min(world.now() + POLL_INTERVAL);
+        let next = workload.next_action_at().min(world.now() + POLL_INTERVAL);
         advance(world, next);
     }
-
-    unrecovered.map(|what| {
-        format!(
-            "{bound:?} after the last fault, {what}{}",
-            reasons_not_ready(world)
-        )
-    })
+    None
 }
 
 /// Sends requests while timers are overdue. The fault phase rarely does that for a long timer,

@@ -44,7 +44,7 @@ impl StableLeader {
             return None;
         }
         Some(format!(
-            "{:?} leads, but has not ordered {oldest:?} for {waited:?}",
+            "{:?} leads, but has not ordered a request for {waited:?} ({oldest:?})",
             node.me()
         ))
     }

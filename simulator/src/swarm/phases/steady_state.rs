@@ -4,13 +4,16 @@
 //! drops all retransmissions in this phase, unless one of the known [`setbacks`] makes them
 //! necessary. The phase then kills the leader while operations are in flight, and the remaining
 //! nodes must finish those operations.
+//!
+//! An operation that is late, or needs a retransmission, only misses a bound. The check then lets
+//! retransmissions through, and fails if the operation still gets no reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_admin::operator::Overview;
 use hovercraft_core::service::CLOCK_JUMP_MAX;
-use hovercraft_core::{LogIndex, MemberId, Mode, Node};
+use hovercraft_core::{MemberId, Mode, Node};
 use r2p2::client::{Class, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
@@ -20,6 +23,7 @@ use crate::streams::stream;
 use crate::swarm::options::{LastingFault, Options};
 use crate::swarm::service::executed::lock;
 use crate::swarm::service::operation::Operation;
+use crate::swarm::timing::{STALL_LIMIT, StallTimer};
 use crate::swarm::workload::Workload;
 use crate::world::ExitDetectionConfig;
 use crate::{Party, World};
@@ -33,15 +37,22 @@ const DATE_ERROR_MAX: Duration = Duration::from_millis(200);
 /// How far the check sets the clocks ahead: more than the tolerance, but too little to be refused.
 const CLOCK_STEP: Duration = Duration::from_secs(1);
 
-/// Deadline for an operation. Generous, because a read may first go to a node that's gone.
+/// Bound for an operation. Generous, because a read may first go to a node that's gone.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Deadline for the first operation after nodes have moved, and for a snapshot.
+/// Bound for the first operation after nodes have moved, and for a snapshot.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CLIENTS_DURING_FAILOVER: usize = 3;
+
+/// Consecutive operations that may find their session expired before that needs an explanation.
+/// The session may be shorter than the check's pauses, and a read may try a dead node first.
+const EXPIRIES_MAX: u32 = 2;
+
+/// How much faster than the true time a session may age, with a margin over the clocks' 10% drift.
+const AGING_RATE_MAX: f64 = 1.25;
 
 pub(super) fn run(
     options: &Options,
@@ -49,11 +60,11 @@ pub(super) fn run(
     workload: &mut Workload,
     affected: &BTreeSet<u16>,
 ) -> Result {
-    // A slow disk delays replies past the deadlines.
+    // A slow disk delays replies past the bounds.
     if !affected.is_empty() && options.schedule.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
     }
-    SteadyStateCheck::new(options, world, workload, affected.is_empty()).run(world)
+    SteadyStateCheck::new(options, workload, affected.is_empty()).run(world)
 }
 
 /// Has each client write once, with retransmissions, because idle clients and nodes don't learn
@@ -67,7 +78,7 @@ pub(super) fn relearn_addresses(
         return Ok(());
     }
 
-    let mut steady_state = SteadyStateCheck::new(options, world, workload, false);
+    let mut steady_state = SteadyStateCheck::new(options, workload, false);
     world.run_for(REPLY_TIMEOUT);
     for client in options.sessionless_clients()..world.clients().count() {
         let is_sent = steady_state
@@ -86,14 +97,9 @@ pub(super) fn relearn_addresses(
             });
             world.network_mut().remove_rule(rule);
         }
-        if is_sent
-            && steady_state
-                .await_outcome(world, client, RECOVERY_TIMEOUT)
-                .is_none()
-        {
-            return Err(format!(
-                "client {client} gets no reply after addresses have changed"
-            ));
+        if is_sent {
+            let what = format!("client {client} has no reply since addresses have changed");
+            steady_state.await_outcome(world, client, RECOVERY_TIMEOUT, &what)?;
         }
     }
     Ok(())
@@ -105,7 +111,6 @@ struct SteadyStateCheck<'a> {
     /// Whether there is no lasting fault.
     is_healthy: bool,
     retransmission_loss: Option<RetransmissionLoss>,
-    refused_feedback_at_start: u64,
 }
 
 struct RetransmissionLoss {
@@ -119,25 +124,16 @@ struct TrafficBaseline {
     setbacks: Vec<u64>,
 }
 
-fn refused_feedback(world: &World) -> u64 {
-    world.tally().get("feedback_refused")
-}
-
-type Result = std::result::Result<(), String>;
+/// The error fails the run's first verdict. Missed bounds go to [`World::miss_bound`].
+type Result<T = ()> = std::result::Result<T, String>;
 
 impl<'a> SteadyStateCheck<'a> {
-    fn new(
-        options: &'a Options,
-        world: &World,
-        workload: &'a mut Workload,
-        is_healthy: bool,
-    ) -> Self {
+    fn new(options: &'a Options, workload: &'a mut Workload, is_healthy: bool) -> Self {
         Self {
             options,
             workload,
             is_healthy,
             retransmission_loss: None,
-            refused_feedback_at_start: refused_feedback(world),
         }
     }
 
@@ -161,25 +157,12 @@ impl<'a> SteadyStateCheck<'a> {
 
         // A node that lagged keeps old requests until they expire. If it became leader, it would
         // order them ahead of the check's requests.
-        let end = world.now() + self.options.limits.order_age_max * 4 + REPLY_TIMEOUT;
+        let bound = self.options.limits.order_age_max * 4 + REPLY_TIMEOUT;
+        let timer = StallTimer::start(world, bound);
         while let Some(id) = node_with_unordered_requests(world)
             && self.is_healthy
-            && world.observer().violation().is_none()
         {
-            if world.now() > end {
-                return Err(format!("n{id} never drops its unordered requests"));
-            }
-            world.run_for(IDLE_TIME);
-        }
-
-        // A follower may still have to fetch a request that reached the leader through ForwardIds.
-        // Keep that traffic out of the check.
-        let has_followers = self.is_healthy && self.options.cluster.mode != Mode::Unreplicated;
-        if has_followers
-            && find_lagging_member(world, |leader| leader.consensus().log().last()).is_some()
-        {
-            world.run_for(IDLE_TIME);
-            await_followers(world)?;
+            timer.check(world, &format!("n{id} still has unordered requests"))?;
             world.run_for(IDLE_TIME);
         }
         Ok(())
@@ -196,8 +179,6 @@ impl<'a> SteadyStateCheck<'a> {
             operations: self.workload.operations.len(),
             setbacks: setbacks(world, self.is_healthy),
         };
-        // The check's reads also release earlier direct reads that still wait for a read index.
-        let has_earlier_work = has_pending_direct_reads(world);
 
         // In `raft` mode a sessionless client can't find the leader, because it never retries.
         let first = if self.options.cluster.mode == Mode::Raft {
@@ -216,22 +197,18 @@ impl<'a> SteadyStateCheck<'a> {
             .map(|(now, before)| now.saturating_sub(before))
             .sum();
         if new_elections > 0 && self.is_healthy {
-            return Err(format!(
+            world.miss_bound(format!(
                 "{new_elections} elections took place without any fault"
             ));
         }
-        if !has_earlier_work {
-            self.check_traffic(world, baseline);
-        }
+        self.check_traffic(world, baseline);
 
         if self.options.cluster.mode == Mode::Unreplicated || !self.is_healthy {
             return Ok(());
         }
         self.check_dates(world)?;
         // Timers and keep-alives create new work now and then.
-        if !world.run_until(REPLY_TIMEOUT, |world| check_no_leaks(world).is_ok()) {
-            return check_no_leaks(world);
-        }
+        StallTimer::start(world, REPLY_TIMEOUT).wait(world, |world| check_no_leaks(world).err())?;
 
         // The quorum may need every follower.
         await_followers(world)?;
@@ -267,8 +244,8 @@ impl<'a> SteadyStateCheck<'a> {
         if world.config().client.policy == Some(Policy::Fixed) {
             operations = operations.repeat(self.options.cluster.nodes.into());
         }
-        if let Err(violation) = meter.check(world, "a healthy cluster", &operations, false) {
-            world.report(violation);
+        if let Err(excess) = meter.check(world, "a healthy cluster", &operations, false) {
+            world.miss_bound(excess);
         }
     }
 
@@ -337,17 +314,18 @@ impl<'a> SteadyStateCheck<'a> {
         };
         clocks.sort_unstable();
 
+        let waited = world
+            .now()
+            .since(self.workload.operations[first_operation].submitted_at);
+
         // A large jump in log time drags the agreed time along, and only an operator can undo that.
-        let ahead = context.wall_clock().since(clocks[0]) + REPLY_TIMEOUT;
+        let ahead = context.wall_clock().since(clocks[0]) + waited.max(REPLY_TIMEOUT);
         if self.options.clocks.jump_max > CLOCK_JUMP_MAX && ahead > CLOCK_JUMP_MAX {
             return Ok(());
         }
 
         // Ignores that the agreed time stalls after being set back.
         let agreed = context.clock().zero + context.now().since(r2p2::Instant::ZERO);
-        let waited = world
-            .now()
-            .since(self.workload.operations[first_operation].submitted_at);
         let behind_median = clocks[(clocks.len() - 1) / 2].since(agreed + waited);
         let ahead_of_median = agreed.since(clocks[clocks.len() / 2]);
         let error = behind_median.max(ahead_of_median);
@@ -360,112 +338,137 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
-    /// Runs one operation with retransmissions dropped, and fails unless it's answered in time.
+    /// Runs one operation with retransmissions dropped, and repeats it until it's answered.
     fn check_operation(&mut self, world: &mut World, client: usize, class: Class) -> Result {
-        let mut has_waited_for_dead_node = false;
-        // Retry, because the session may have expired.
-        for _ in 0..3 {
+        let what = format!(
+            "client {client} sent a {} without any fault",
+            class_name(class)
+        );
+        let is_sessionless = client < self.options.sessionless_clients();
+        let refusals = StallTimer::start(world, Duration::ZERO);
+        let mut expiries = 0;
+        loop {
             self.drop_retransmissions(world);
+            let start = world.now();
             let lists_dead_node = lists_dead_node(world, client);
             let timeouts = world.client(client).counters().timeouts;
-            let what = || {
-                format!(
-                    "without any fault, client {client} sent a {}",
-                    class_name(class)
-                )
-            };
             let submitted = self
                 .workload
                 .probe(world, client, class)
-                .map_err(|error| format!("{}: {error}", what()))?;
+                .map_err(|error| format!("{what}: {error}"))?;
             if !submitted {
                 return Ok(());
             }
 
-            match self.await_outcome(world, client, REPLY_TIMEOUT) {
-                // After a setback only a retransmission gets a reply, and that needs a session.
-                None | Some(Outcome::Unknown)
-                    if self.retransmission_loss.is_none()
-                        && client < self.options.sessionless_clients() =>
-                {
-                    return Ok(());
-                }
-                None => {
-                    return Err(format!(
-                        "{} and got no reply within {REPLY_TIMEOUT:?}",
-                        what()
-                    ));
-                }
-                Some(
+            let unanswered = format!("{what}, and has no reply");
+            match self.await_outcome(world, client, REPLY_TIMEOUT, &unanswered)? {
+                None
+                | Some(
                     Outcome::Ok(_)
                     | Outcome::ServiceError(_)
                     | Outcome::NotExecuted(NotExecuted::Refused(_)),
-                ) => {
+                ) => return Ok(()),
+                // After a setback only a retransmission gets a reply, and that needs a session.
+                Some(Outcome::Unknown) if is_sessionless && self.retransmission_loss.is_none() => {
                     return Ok(());
                 }
+                Some(Outcome::Expired) if expiries < EXPIRIES_MAX => expiries += 1,
                 Some(Outcome::Expired) => {
-                    has_waited_for_dead_node =
-                        lists_dead_node && world.client(client).counters().timeouts > timeouts;
+                    let has_waited_for_dead_node = self.options.clients.direct_reads
+                        && class == Class::Read
+                        && lists_dead_node
+                        && world.client(client).counters().timeouts > timeouts;
+                    let took = world.now().since(start);
+                    return self.check_expiry(world, client, took, has_waited_for_dead_node);
                 }
-                // After several clock jumps, FEEDBACK may be rejected until the node's next salt,
-                // so credits only return at their deadline.
-                Some(Outcome::NotExecuted(NotExecuted::Dropped))
-                    if self.options.security.protector_clocks
-                        && refused_feedback(world) > self.refused_feedback_at_start =>
-                {
-                    return Ok(());
+                // A gateway or router that is out of credits gets them back at their deadline.
+                Some(outcome @ (Outcome::Unknown | Outcome::NotExecuted(NotExecuted::Dropped))) => {
+                    refusals.check(world, &format!("{what}, and received {outcome:?}"))?;
+                    world.run_for(REPLY_TIMEOUT);
+                    expiries = 0;
                 }
-                Some(other) => return Err(format!("{} and received {other:?}", what())),
+                Some(other) => return Err(format!("{what}, and received {other:?}")),
             }
         }
-
-        // ForwardIds takes longer than the shortest sessions last. A deaf leader needs it for every
-        // request, and any leader for a direct read that is really a write.
-        let needs_forward_ids = !self.is_healthy
-            || self
-                .workload
-                .operations
-                .last()
-                .is_some_and(|last| self.needs_forward_ids(last));
-        // A direct read's timeout also outlasts them, and a client tries each dead member once.
-        let is_retransmitted =
-            self.options.clients.direct_reads && class == Class::Read && has_waited_for_dead_node;
-        if (needs_forward_ids || is_retransmitted) && self.options.sessions.expiry < IDLE_TIME * 2 {
-            return Ok(());
-        }
-        Err(format!("the session of client {client} keeps expiring"))
     }
 
-    /// Waits up to `limit` for the client's operation to complete. After a setback, allows
-    /// retransmissions and waits again.
+    /// Judges an operation that opened a session, and found it expired after the time it `took`.
+    ///
+    /// The swarm's sessions last as little as 20 ms. If the operation took longer than that, the
+    /// expiry is correct, and the only question is whether the operation should have been faster.
+    fn check_expiry(
+        &self,
+        world: &mut World,
+        client: usize,
+        took: Duration,
+        has_waited_for_dead_node: bool,
+    ) -> Result {
+        let sessions = &self.options.sessions;
+        let expiry = sessions
+            .own_expiry
+            .map_or(sessions.expiry, |own| own.min(sessions.expiry));
+        if took.mul_f64(AGING_RATE_MAX) < expiry {
+            return Err(format!(
+                "the sessions of client {client} keep expiring early: after {took:?} of {expiry:?}"
+            ));
+        }
+
+        // A deaf leader needs ForwardIds for every request, and any leader for a direct read that
+        // is really a write. A direct read may first have to time out.
+        let last = self.workload.operations.last();
+        let is_delay_explained = !self.is_healthy
+            || has_waited_for_dead_node
+            || last.is_some_and(|last| self.needs_forward_ids(last));
+        if !is_delay_explained {
+            world.miss_bound(format!(
+                "the operations of client {client} keep outlasting its sessions of {expiry:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits for the client's operation to complete, which should take at most `bound`. After that,
+    /// it allows retransmissions. `what` describes the operation if it's late.
+    ///
+    /// Returns `None` for an unanswered sessionless operation, which is never retransmitted.
     fn await_outcome(
         &mut self,
         world: &mut World,
         client: usize,
-        limit: Duration,
-    ) -> Option<Outcome> {
-        world.run_until(limit, |world| world.clients().has_completions_of(client));
+        bound: Duration,
+        what: &str,
+    ) -> Result<Option<Outcome>> {
+        let has_ended = |world: &mut World| world.clients().has_completions_of(client);
+        let is_sessionless = client < self.options.sessionless_clients();
 
-        let is_set_back = |loss: &RetransmissionLoss| {
-            setbacks(world, self.is_healthy)
-                .iter()
-                .zip(&loss.setbacks)
-                .any(|(now, before)| now > before)
-        };
-        if !world.clients().has_completions_of(client)
-            && self.retransmission_loss.as_ref().is_some_and(is_set_back)
-        {
-            self.allow_retransmissions(world);
-            world.run_until(RECOVERY_TIMEOUT, |world| {
-                world.clients().has_completions_of(client)
+        if !world.run_until(bound, has_ended) {
+            let is_set_back = self.retransmission_loss.as_ref().is_some_and(|loss| {
+                setbacks(world, self.is_healthy)
+                    .iter()
+                    .zip(&loss.setbacks)
+                    .any(|(now, before)| now > before)
             });
+            self.allow_retransmissions(world);
+            if !is_set_back {
+                world.miss_bound(format!("after {bound:?}, {what}"));
+            }
+
+            if !world.run_until(RECOVERY_TIMEOUT, has_ended) && !is_sessionless {
+                world.miss_bound(format!("{RECOVERY_TIMEOUT:?} after a setback, {what}"));
+                if !world.run_until(STALL_LIMIT, has_ended) {
+                    return Err(format!("after {STALL_LIMIT:?} of retransmissions, {what}"));
+                }
+            }
         }
 
-        let (at, completion) = world.client_mut(client).take_completions().pop()?;
-        let outcome = completion.outcome.clone();
-        self.workload
-            .complete(self.options, world, client, at, completion);
-        Some(outcome)
+        // There are several if a sessionless operation was answered after we had stopped waiting.
+        let mut outcome = None;
+        for (at, completion) in world.client_mut(client).take_completions() {
+            outcome = Some(completion.outcome.clone());
+            self.workload
+                .complete(self.options, world, client, at, completion);
+        }
+        Ok(outcome)
     }
 
     fn can_lose_leader(&self, world: &World) -> bool {
@@ -516,20 +519,23 @@ impl<'a> SteadyStateCheck<'a> {
         world.run_for(Duration::from_micros(after));
         world.node_mut(leader).kill();
         for client in waiting {
-            match self.await_outcome(world, client, FAILOVER_TIMEOUT) {
+            let what = format!(
+                "client {client} has no reply to a request sent {after} µs before the leader \
+                 n{leader} died"
+            );
+            match self.await_outcome(world, client, FAILOVER_TIMEOUT, &what)? {
                 Some(
                     Outcome::Ok(_)
                     | Outcome::ServiceError(_)
                     | Outcome::ReplyGone
-                    | Outcome::Expired,
+                    | Outcome::Expired
+                    | Outcome::NotExecuted(NotExecuted::Refused(_)),
                 ) => {}
-                Some(Outcome::NotExecuted(NotExecuted::Refused(_))) => {}
-                other => {
-                    return Err(format!(
-                        "client {client} sent a request {after} µs before the leader n{leader} \
-                         died, and its operation ended as {other:?} within {FAILOVER_TIMEOUT:?}"
-                    ));
+                // The operations below show whether the gateway ever admits requests again.
+                Some(Outcome::NotExecuted(NotExecuted::Dropped)) => {
+                    world.miss_bound(format!("{what}, because it was dropped"));
                 }
+                other => return Err(format!("{what}: it ended as {other:?}")),
             }
         }
 
@@ -595,7 +601,6 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 /// - A replier needs a snapshot, and so never executes its entries.
 /// - A lasting fault causes a leader transfer, which drops old requests.
 /// - A packet protector rejects an unproved sender, which doesn't always resend the packet.
-/// - A client's small replay window rejects a reply that a burst of events has overtaken.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         let counters = node.counters();
@@ -611,25 +616,9 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let protected = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
     let refused = protected.map(|party| unproved(party).unwrap_or(0));
 
-    let copies = |client| {
-        Some(
-            world
-                .seals()?
-                .counters(Party::Client(client))?
-                .packets_refused_copies,
-        )
-    };
-    let clients = if world.config().seal_window_max.is_some() {
-        world.clients().count()
-    } else {
-        0
-    };
-    let overtaken = (0..clients).map(|client| copies(client).unwrap_or(0));
-
     (1..=world.hosts())
         .map(|id| world.node(id).map_or(0, count))
         .chain(refused)
-        .chain(overtaken)
         .collect()
 }
 
@@ -650,12 +639,6 @@ fn node_with_unordered_requests(world: &World) -> Option<u16> {
             .node(*id)
             .is_some_and(|node| !node.unordered().is_empty())
     })
-}
-
-fn has_pending_direct_reads(world: &World) -> bool {
-    (1..=world.hosts())
-        .filter_map(|id| world.node(id))
-        .any(|node| queue_len(node, "direct reads") > 0)
 }
 
 /// Panics on an unknown queue, so that renaming one can't silently disable its check.
@@ -679,18 +662,17 @@ fn await_followers(world: &mut World) -> Result {
     } else {
         REPLY_TIMEOUT
     };
-    let behind = |world: &World| find_lagging_member(world, |leader| leader.consensus().commit());
-    world.run_until(timeout, |world| behind(world).is_none());
-    match behind(world) {
-        Some(id) => Err(format!("without any fault, n{id} does not catch up")),
-        None => Ok(()),
-    }
+    StallTimer::start(world, timeout).wait(world, |world| {
+        let id = find_lagging_member(world)?;
+        Some(format!("n{id} has not caught up without any fault"))
+    })
 }
 
-fn find_lagging_member(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
+fn find_lagging_member(world: &World) -> Option<u16> {
     let leader = world.node(world.leader()?)?;
     let is_behind = |node: &Node| {
-        leader.membership().get(node.me()).is_some() && node.consensus().log().last() < goal(leader)
+        leader.membership().get(node.me()).is_some()
+            && node.consensus().log().last() < leader.consensus().commit()
     };
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
 }
@@ -740,7 +722,7 @@ fn election_counts(world: &World) -> Vec<u64> {
 
 /// Waits until `cluster can-stop` allows stopping the leader, as it must with healthy followers.
 fn await_can_stop(world: &mut World) -> Result {
-    let end = world.now() + RECOVERY_TIMEOUT;
+    let timer = StallTimer::start(world, RECOVERY_TIMEOUT);
     while let Some(leader) = world.leader().and_then(|id| world.node(id)) {
         let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
         let overview = Overview::new(
@@ -751,12 +733,9 @@ fn await_can_stop(world: &mut World) -> Result {
         if reasons.is_empty() {
             break;
         }
-        if world.now() >= end {
-            return Err(format!(
-                "`cluster can-stop` objects in a healthy cluster: {}",
-                reasons.join("; ")
-            ));
-        }
+        let reasons = reasons.join("; ");
+        let what = format!("`cluster can-stop` objects in a healthy cluster: {reasons}");
+        timer.check(world, &what)?;
         world.run_for(IDLE_TIME);
     }
     Ok(())

@@ -80,7 +80,9 @@ pub fn shrink_simulation(
     let is_flaky = || {
         let is_reported_as_flaky = matches!(
             report.verdict,
-            Verdict::Safety(Violation::NotDeterministic { .. })
+            Verdict::Safety(
+                Violation::NotDeterministic { .. } | Violation::UnexplainedDifference { .. }
+            )
         );
         !simulation.is_deterministic() && (is_reported_as_flaky || simulation.run(case) != *report)
     };

@@ -9,19 +9,15 @@ use hovercraft_core::service::audit::{self, Mistake};
 use super::age::Age;
 use super::executed::{CallPosition, Executed, Finding, Record, Replica, State};
 use super::plan::Plan;
-use super::replay::ServiceCopy;
+use super::replay::{NONDETERMINISM_PROBES, ServiceCopy, replays_differ};
 use super::shortest::shortest_reproduction;
 use crate::checkers::Violation;
 use crate::probe::{Action, Call, CallOutput, CallResult};
 
-/// Copies used to detect nondeterminism. Each has a 50% chance of iterating over two hash map items
-/// in the same order as the first.
-const NONDETERMINISM_PROBES: usize = 32;
-
 const LISTED_CALLS_MAX: usize = 50;
 
 pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
-    let mut violation = describe(plan, log, finding);
+    let mut violation = describe(plan, log, finding, || replays_differ(plan, log));
     if let Violation::InvariantBroken { what }
     | Violation::ServicePanicked { what }
     | Violation::NotDeterministic { what }
@@ -32,15 +28,26 @@ pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violati
     violation
 }
 
-pub(super) fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
+/// Describes `finding`. A difference between replicas is only blamed on the service if
+/// `differs_without_cluster`.
+pub(super) fn describe(
+    plan: &Plan,
+    log: &Executed,
+    finding: &Finding,
+    differs_without_cluster: impl FnOnce() -> bool,
+) -> Violation {
     let index = finding.index().unwrap_or_default();
     let texts_of = |call: &Call| plan.formatters(call.context.version());
     let old = plan.first_version();
     let new = plan.new.version();
     let mut what = String::new();
     match finding {
-        Finding::Results { call, by, found } => describe_results(plan, log, call, *by, found),
-        Finding::States { at, by, found } => describe_states(plan, log, *at, *by, found),
+        Finding::Results { call, by, found } => {
+            describe_results(plan, log, call, *by, found, differs_without_cluster)
+        }
+        Finding::States { at, by, found } => {
+            describe_states(plan, log, *at, *by, found, differs_without_cluster)
+        }
         Finding::Invariant {
             call,
             done,
@@ -155,11 +162,16 @@ pub(super) fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violat
             _ = write!(
                 what,
                 "{one} and {other} have different states right after the change to version \
-                 {new}{}\n  A migration, `upgraded` and the defaults of new fields must be \
-                 deterministic, like `apply`. The usual causes are the order of a HashMap or \
-                 HashSet, random numbers, a clock, and global variables.",
+                 {new}{}",
                 difference_text(find_difference(plan.formatters(new).state, known, found).as_ref())
             );
+            if !differs_without_cluster() {
+                return Violation::UnexplainedDifference { what };
+            }
+
+            what += "\n  A migration, `upgraded` and the defaults of new fields must be \
+                     deterministic, like `apply`. The usual causes are the order of a HashMap or \
+                     HashSet, random numbers, a clock, and global variables.";
             Violation::UpgradeUnsafe { what }
         }
         Finding::Versions {
@@ -210,6 +222,7 @@ fn describe_results(
     call: &Call,
     by: [Replica; 2],
     [known, found]: &[CallOutput; 2],
+    differs_without_cluster: impl FnOnce() -> bool,
 ) -> Violation {
     let index = call.context.index();
     let texts = plan.formatters(call.context.version());
@@ -228,6 +241,10 @@ fn describe_results(
     what += &difference_text(difference.as_ref());
 
     let first = first_nondeterministic_call(plan, log, (index, u32::MAX), by);
+    if first.is_none() && !differs_without_cluster() {
+        return Violation::UnexplainedDifference { what };
+    }
+
     let upgrade_cause = || cause_in_upgrade(plan, log, call, by, &[known, found]);
     with_cause(
         what,
@@ -244,6 +261,7 @@ fn describe_states(
     at: CallPosition,
     by: [Replica; 2],
     [known, found]: &[State; 2],
+    differs_without_cluster: impl FnOnce() -> bool,
 ) -> Violation {
     let difference = if known.service == found.service {
         let timers = [&known.timers, &found.timers].map(|timers| shorten(&format!("{timers:?}")));
@@ -276,6 +294,9 @@ fn describe_states(
         );
     }
     what += &difference_text(difference.as_ref());
+    if first.is_none() && !differs_without_cluster() {
+        return Violation::UnexplainedDifference { what };
+    }
 
     let upgrade_cause = || cause_in_upgrade(plan, log, &log.calls.get(&at)?.call, by, &[]);
     with_cause(

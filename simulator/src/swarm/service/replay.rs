@@ -18,8 +18,13 @@ use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::Plan;
 use crate::panics;
 use crate::probe::{Action, Call, CallOutput};
+use crate::streams::stream;
 
 const RESTORE_PROBABILITY: f64 = 0.1;
+
+/// Copies used to detect nondeterminism. Each has a 50% chance of iterating over two hash map items
+/// in the same order as the first.
+pub(super) const NONDETERMINISM_PROBES: usize = 32;
 
 pub(super) struct ServiceCopy<'a> {
     plan: &'a Plan,
@@ -237,4 +242,70 @@ fn replay_from(
         }
     }
     read_until(LogIndex::MAX, &mut copy)
+}
+
+/// Returns whether copies of the service disagree with each other when they replay `log`.
+///
+/// Unlike [`replay`], this ignores what the nodes recorded, so a difference can't be the fault of
+/// the cluster. Neither can a copy that panics, or fails to write or restore a snapshot.
+pub(super) fn replays_differ(plan: &Plan, log: &Executed) -> bool {
+    panics::catch(|| compare_replays(plan, log)) != Ok(Some(()))
+}
+
+/// Replays `log` on many copies side by side. Returns `None` as soon as one differs or fails.
+fn compare_replays(plan: &Plan, log: &Executed) -> Option<()> {
+    let ages = plan.ages();
+    let mut copies: Vec<_> = (ages.iter().cycle().take(NONDETERMINISM_PROBES))
+        .map(|age| ServiceCopy::new(plan, *age))
+        .collect();
+    let mut rng = stream(0, "replays", 0);
+    // Without the state that the nodes had after the migration, which `advance` would compare.
+    let mut switch = Executed::default();
+    switch.upgrade = log.upgrade;
+
+    let writes = log.calls.iter().map(|(at, record)| (*at, &record.call));
+    // A read sees the write at its own index.
+    let reads = log.reads.iter().flat_map(|(index, records)| {
+        let at = (*index, u32::MAX);
+        records.iter().map(move |record| (at, &record.call))
+    });
+    let mut calls: Vec<_> = writes.chain(reads).collect();
+    calls.sort_by_key(|(at, _)| *at);
+
+    for (at, call) in calls {
+        let mut first_output = None;
+        for copy in &mut copies {
+            copy.advance(call, &switch).ok()?;
+            let output = copy.call(call);
+            if *first_output.get_or_insert_with(|| output.clone()) != output {
+                return None;
+            }
+        }
+
+        // The log has as many states as we can afford to compare.
+        if !log.states.contains_key(&at) && call.action != Action::Upgrade {
+            continue;
+        }
+        let mut states: Vec<(Replica, State)> = Vec::new();
+        for (number, copy) in copies.iter_mut().enumerate() {
+            // One copy of each binary never restores a snapshot, the next one always does, and the
+            // others do so less and less often.
+            let period = (number + 1).saturating_sub(ages.len());
+            if period > 0 && rng.random_range(0..period) == 0 {
+                let downgrades = plan.is_before_change(copy.active_version) && rng.random();
+                let age = if downgrades { Age::Old } else { Age::New };
+                copy.restore_as(age, at).ok()?;
+            }
+
+            let state = copy.state().ok()?;
+            let is_comparable =
+                |(other, _): &&(Replica, State)| other.has_same_snapshot_layout(copy.replica);
+            match states.iter().find(is_comparable) {
+                Some((_, known)) if *known != state => return None,
+                Some(_) => {}
+                None => states.push((copy.replica, state)),
+            }
+        }
+    }
+    Some(())
 }

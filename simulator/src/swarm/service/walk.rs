@@ -147,7 +147,8 @@ impl Walk {
         for log in self.logs.all() {
             let log = lock(&log);
             if let Some(finding) = &log.finding {
-                let violation = panics::catch(|| describe(&self.plan, &log, finding));
+                // A walk has no cluster that could have caused a difference.
+                let violation = panics::catch(|| describe(&self.plan, &log, finding, || true));
                 return violation.map_or_else(Verdict::Panic, Verdict::Safety);
             }
         }

@@ -155,6 +155,9 @@ impl Fabric {
     fn send_now(&mut self, sender: Party, mut datagram: Datagram, cx: &mut Context) {
         datagram.exchange_position = cx.exchanges.position();
         if cx.config.checks {
+            if let Some(what) = cx.exchanges.missed_bound(sender, datagram.kind) {
+                cx.observer.record_missed_bound(cx.now(), what);
+            }
             cx.record_verdict(cx.exchanges.check_sent(sender, datagram.kind));
         }
 

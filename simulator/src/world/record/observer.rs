@@ -52,12 +52,22 @@ pub struct Faults {
     pub replayed: u64,
 }
 
+/// A bound on speed or traffic that a run has missed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MissedBound {
+    /// What was too slow, or sent too much.
+    pub what: String,
+    /// The events that led to it, oldest first. The run goes on, so they aren't its last ones.
+    pub recent: Vec<String>,
+}
+
 const RECENT_MAX: usize = 64;
 
-/// Tracks a run's faults, recent events and first violation.
+/// Tracks a run's faults, recent events, first violation and first missed bound.
 pub struct Observer {
     collects_violations: bool,
     violation: Option<Violation>,
+    missed_bound: Option<MissedBound>,
     faults: Faults,
     failovers: Failovers,
     recent: VecDeque<Event>,
@@ -69,6 +79,7 @@ impl Observer {
         Self {
             collects_violations: config.collect,
             violation: None,
+            missed_bound: None,
             faults: Faults::default(),
             failovers: Failovers::default(),
             recent: VecDeque::new(),
@@ -90,6 +101,21 @@ impl Observer {
         if self.violation.is_none() {
             self.record_with(now, EventKind::Violated, || violation.to_string());
             self.violation = Some(violation);
+        }
+    }
+
+    /// The first bound that the run missed.
+    pub fn missed_bound(&self) -> Option<&MissedBound> {
+        self.missed_bound.as_ref()
+    }
+
+    pub(crate) fn record_missed_bound(&mut self, now: Instant, what: String) {
+        assert!(self.collects_violations, "missed bound: {what}");
+        // Time stands still after a violation, so every wait then ends without its result.
+        if self.missed_bound.is_none() && self.violation.is_none() {
+            self.record_with(now, EventKind::BoundMissed, || what.clone());
+            let recent = self.recent().map(ToString::to_string).collect();
+            self.missed_bound = Some(MissedBound { what, recent });
         }
     }
 

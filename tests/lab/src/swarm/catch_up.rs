@@ -11,9 +11,7 @@
 //! | The follower returns | Bytes and datagrams for what it missed; [time](CatchUp::time_max) |
 //! | Durable nodes restart | Memory |
 
-use std::cell::Cell;
 use std::fmt;
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,7 +28,7 @@ use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::phases::budget::Meter;
-use simulator::swarm::{Options, Verdict};
+use simulator::swarm::{Options, STALL_LIMIT, StallTimer, Verdict};
 use simulator::{NetworkConfig, Party, World, WorldConfig};
 
 /// Fraction of runs that include this phase.
@@ -58,7 +56,6 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(256);
 const HASH_INTERVAL: Duration = Duration::from_millis(250);
 /// How much slower than its window and link allow a transfer may be.
 const SLACK: f64 = 1.25;
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a follower is missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -195,21 +192,16 @@ impl CatchUp {
         let commit = world
             .node(leader)
             .map_or(0, |node| node.consensus().commit());
-        let is_first_lost = self.reconnect(world, follower, seed);
+        self.reconnect(world, follower, seed);
         let meter = Meter::start(world);
         self.await_catch_up(world, follower, commit, &backlog)?;
 
         let retry_min = world.config().node.limits.fetch.retry_min;
-        let mut pieces = backlog.pieces + self.retransmissions(&backlog, retry_min);
-        // Until its log has matched, a follower discards Appends after a gap. The leader finds out
-        // two round trips later, and resends all three windows.
-        if is_first_lost.get() {
-            pieces += (7.0 * INITIAL_WINDOW / backlog.piece_len as f64) as usize;
-        }
+        let pieces = backlog.pieces + self.retransmissions(&backlog, retry_min);
         let what = format!("a cluster in which n{follower} catches up ({self})");
-        meter
-            .check_transfer(world, &what, pieces, backlog.piece_len)
-            .map_err(Verdict::Safety)?;
+        if let Err(excess) = meter.check_transfer(world, &what, pieces, backlog.piece_len) {
+            world.miss_bound(excess);
+        }
 
         if world.config().node.durable {
             // Exercise the memory checker during startup.
@@ -222,24 +214,18 @@ impl CatchUp {
     /// Checks the traffic per write while all nodes are up.
     fn check_healthy(&self, world: &mut World) -> Result {
         let meter = Meter::start(world);
-        let refused = refused_unproved(world);
         let count = (100_000 / self.len).clamp(1, 3 * PIPELINE);
         write(world, count, self.len)?;
 
-        // The aggregator and followers may first meet during these writes. Packets rejected before
-        // their handshake force the client to retransmit, so the budget doesn't apply.
-        if refused_unproved(world) != refused {
-            return Ok(());
-        }
         let writes = vec![(self.len, 0); count];
-        meter
-            .check(world, "a healthy cluster", &writes, false)
-            .map_err(Verdict::Safety)
+        if let Err(excess) = meter.check(world, "a new cluster", &writes, false) {
+            world.miss_bound(excess);
+        }
+        Ok(())
     }
 
-    /// Reconnects the follower over this phase's link. The returned flag is set if the first large
-    /// message to it gets lost.
-    fn reconnect(&self, world: &mut World, follower: u16, seed: u64) -> Rc<Cell<bool>> {
+    /// Reconnects the follower over this phase's link.
+    fn reconnect(&self, world: &mut World, follower: u16, seed: u64) {
         world.network_mut().heal();
         world
             .network_mut()
@@ -252,25 +238,9 @@ impl CatchUp {
 
         let mut rng = stream(seed, "loss in catch-up", 0);
         let loss = self.loss;
-        let is_first_lost = Rc::new(Cell::new(false));
-        let flag = Rc::clone(&is_first_lost);
-        let mut large_messages = 0_u32;
-        let misses_entries = self.missed == Missed::Entries;
-        world.network_mut().lose_when(move |flight| {
-            let is_lost = flight.to == Party::Node(follower) && rng.random_bool(loss);
-            let is_fragment = flight.what == "fragment";
-            let is_large = flight.packet.len() > PAYLOAD_MIN / 2;
-            let starts_message = flight.to == Party::Node(follower) && is_large && !is_fragment;
-            if starts_message {
-                large_messages += 1;
-            }
-            // Losing any fragment of the first Append loses all of it.
-            if is_lost && large_messages == 1 && (starts_message || is_fragment && misses_entries) {
-                flag.set(true);
-            }
-            is_lost
-        });
-        is_first_lost
+        world
+            .network_mut()
+            .lose_when(move |flight| flight.to == Party::Node(follower) && rng.random_bool(loss));
     }
 
     fn await_catch_up(
@@ -280,24 +250,18 @@ impl CatchUp {
         commit: LogIndex,
         backlog: &Backlog,
     ) -> Result {
-        let start = world.now();
+        let timer = StallTimer::start(world, self.time_max(backlog.pieces * backlog.piece_len));
         if world.node(follower).is_none() {
             world.node_mut(follower).start();
         }
-        world.run_until(STALL_TIMEOUT, |world| {
-            world
-                .node(follower)
-                .is_some_and(|node| node.applied() >= commit)
-        });
 
-        let took = world.now().since(start);
-        let time_max = self.time_max(backlog.pieces * backlog.piece_len);
-        if took > time_max {
-            return Err(Verdict::Liveness(format!(
-                "n{follower} needs {took:?} to catch up, but may take {time_max:?}: {self}"
-            )));
-        }
-        Ok(())
+        let what = format!("n{follower} has not caught up over its link ({self})");
+        let unfinished = |world: &World| {
+            let node = world.node(follower);
+            node.is_none_or(|node| node.applied() < commit)
+                .then(|| what.clone())
+        };
+        timer.wait(world, unfinished).map_err(Verdict::Liveness)
     }
 
     /// Makes the follower miss data while the client writes.
@@ -407,19 +371,6 @@ impl fmt::Display for CatchUp {
     }
 }
 
-/// Counts the packets that nodes and aggregators rejected because the sender hadn't proved itself
-/// yet.
-fn refused_unproved(world: &World) -> u64 {
-    let Some(seals) = world.seals() else { return 0 };
-    let parties = (1..=world.hosts())
-        .map(Party::Node)
-        .chain((0..world.config().aggregators).map(Party::Aggregator));
-    parties
-        .filter_map(|party| seals.counters(party))
-        .map(|counters| counters.packets_refused_unproved)
-        .sum()
-}
-
 /// Executes `count` writes of `len` bytes.
 fn write(world: &mut World, count: usize, len: usize) -> Result {
     let body = Bytes::from(vec![7; len]);
@@ -430,7 +381,7 @@ fn write(world: &mut World, count: usize, len: usize) -> Result {
             world.client_mut(0).submit(Class::Write, body.clone());
             submitted += 1;
         }
-        if !world.run_until(STALL_TIMEOUT, |world| world.clients().has_completions()) {
+        if !world.run_until(STALL_LIMIT, |world| world.clients().has_completions()) {
             return Err(Verdict::Liveness(format!(
                 "a majority answers no write of {len} bytes"
             )));

@@ -11,6 +11,9 @@
 //! | All clients offer a multiple of the peak | Replies continue, and goodput, latency and fairness settle within bounds |
 //! | They offer at most a third of the peak | All followers catch up, and the cluster soon recovers |
 //! | Throughout | The leader and all sessions survive, and no sent operation is reported as not executed |
+//!
+//! Most of these are bounds, which a run may miss without ending. It fails if the cluster never
+//! recovers from the overload, or an operation has a wrong outcome.
 
 use std::fmt;
 use std::time::Duration;
@@ -24,7 +27,7 @@ use crate::overload::{Experiment, Flow, Measurement, Pace, SHORT, Setup};
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::swarm::options::Sampler;
-use simulator::swarm::{Options, Verdict};
+use simulator::swarm::{Options, STALL_LIMIT, Verdict};
 
 /// Fraction of runs that include this phase, which costs as much as six ordinary runs.
 const SHARE: f64 = 0.05;
@@ -267,8 +270,13 @@ impl Overload {
         setup.world.clients = self.clients.min(peak as usize / 6).max(1);
         setup.world.recording = recording;
         let experiment = slot.insert(Experiment::new(&setup));
-        let result = check_single_client(experiment, &setup)
-            .and_then(|()| self.overload(experiment, &setup, peak));
+        if let Err(what) = check_single_client(experiment, &setup) {
+            miss_bound(experiment, &what);
+        }
+        if let Err(what) = self.overload(experiment, &setup, peak) {
+            miss_bound(experiment, &what);
+        }
+        let result = self.recover(experiment, &setup, peak);
 
         if let Some(violation) = experiment.world().observer().violation() {
             return Verdict::Safety(violation.clone());
@@ -277,19 +285,19 @@ impl Overload {
             return Verdict::Safety(Violation::InvalidReply { what });
         }
 
-        let result = match (experiment.elections(), experiment.expired_sessions()) {
-            (0, 0) => result,
-            (terms, sessions) => Err(format!(
-                "there were {terms} new terms and {sessions} expired sessions"
-            )),
-        };
+        let terms = experiment.elections();
+        let sessions = experiment.expired_sessions();
+        if terms > 0 || sessions > 0 {
+            let what = format!("there were {terms} new terms and {sessions} expired sessions");
+            miss_bound(experiment, &what);
+        }
         match result {
             Ok(()) => Verdict::Clean,
             Err(what) => Verdict::Liveness(format!("in the overload phase, {what}")),
         }
     }
 
-    /// Offers the overload, and then a light load.
+    /// Offers the overload until an interval meets all bounds, or describes the one that it misses.
     fn overload(
         &self,
         experiment: &mut Experiment,
@@ -320,7 +328,7 @@ impl Overload {
             let measured = experiment.measure(&span, 0);
             if measured.answered() == 0 && span.end >= drained_at {
                 return Err(format!(
-                    "no operation is answered for {INTERVAL:?}: {measured}"
+                    "no operation is answered for {INTERVAL:?} ({measured})"
                 ));
             }
 
@@ -331,27 +339,41 @@ impl Overload {
                 self.check_bounds(setup, peak, &measured)
             };
             let Err(what) = result else {
-                break;
+                return Ok(());
             };
             if span.end >= deadline || experiment.world().observer().violation().is_some() {
-                return Err(format!("after {ADAPTATION_MAX:?} {what}: {measured}"));
+                return Err(format!("after {ADAPTATION_MAX:?} {what} ({measured})"));
             }
         }
+    }
 
+    /// Offers a light load after the overload. Fails if the cluster never recovers.
+    fn recover(&self, experiment: &mut Experiment, setup: &Setup, peak: f64) -> Result<(), String> {
         // Followers first have to fetch what a full link dropped, which may be most of the
         // requests.
         let light = setup.flow(Pace::Rate(self.light_rate(peak)));
         if !experiment.catch_up(&light, ADAPTATION_MAX) {
-            return Err(format!(
-                "a follower has not caught up {ADAPTATION_MAX:?} after the overload"
-            ));
+            let what = |limit| format!("a follower has not caught up {limit:?} after the overload");
+            miss_bound(experiment, &what(ADAPTATION_MAX));
+            if !experiment.catch_up(&light, STALL_LIMIT) {
+                return Err(what(STALL_LIMIT));
+            }
         }
 
         let prompt = setup.prompt() + self.operation_time() * 4;
         if experiment.recover(&light, prompt, RECOVERY_MAX).is_none() {
-            return Err(format!(
-                "a light load is not answered within {prompt:?} after {RECOVERY_MAX:?}"
-            ));
+            let what =
+                format!("a light load is not answered within {prompt:?} after {RECOVERY_MAX:?}");
+            miss_bound(experiment, &what);
+            // Slow replies only miss the bound, but calls that keep timing out are a collapse.
+            if experiment
+                .recover(&light, CALL_TIMEOUT, STALL_LIMIT)
+                .is_none()
+            {
+                return Err(format!(
+                    "a light load still times out after {STALL_LIMIT:?}"
+                ));
+            }
         }
         Ok(())
     }
@@ -430,6 +452,11 @@ impl fmt::Display for Overload {
     }
 }
 
+fn miss_bound(experiment: &mut Experiment, what: &str) {
+    let what = format!("in the overload phase, {what}");
+    experiment.world_mut().miss_bound(what);
+}
+
 /// Has one client send small requests one at a time, and then a burst.
 fn check_single_client(experiment: &mut Experiment, setup: &Setup) -> Result<(), String> {
     let flow = |in_flight| {
@@ -439,23 +466,12 @@ fn check_single_client(experiment: &mut Experiment, setup: &Setup) -> Result<(),
             ..setup.flow(Pace::InFlight(in_flight))
         }]
     };
-    let longest_hold = |experiment: &mut Experiment| {
-        let span = experiment.offer(&flow(1), setup.idle_latency(SHORT) * 40);
-        experiment.measure(&span, 0).longest_hold()
-    };
-
-    // The idle clients' keep-alives arrive together and can occupy a slow leader for up to 8 ms, so
-    // a pause only counts if it also occurs without them.
-    if !longest_hold(experiment).is_zero() {
-        let mut alone = setup.clone();
-        alone.world.clients = 1;
-        alone.world.recording = None;
-        let held = longest_hold(&mut Experiment::new(&alone));
-        if !held.is_zero() {
-            return Err(format!(
-                "a single client with one operation in flight pauses for {held:?}"
-            ));
-        }
+    let span = experiment.offer(&flow(1), setup.idle_latency(SHORT) * 40);
+    let held = experiment.measure(&span, 0).longest_hold();
+    if !held.is_zero() {
+        return Err(format!(
+            "a single client with one operation in flight pauses for {held:?}"
+        ));
     }
 
     experiment.offer(&flow(BURST_MAX + 1), Duration::ZERO);

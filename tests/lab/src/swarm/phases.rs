@@ -191,7 +191,8 @@ impl FurtherPhases for OwnPhases {
                 report,
                 |slot| catch_up.run(options, recording, slot),
                 |world| world,
-            );
+            )
+            .or(failure);
         }
         if let Some(starts) = phases.starts
             && !report.has_failed()
@@ -200,7 +201,8 @@ impl FurtherPhases for OwnPhases {
                 report,
                 |slot| starts.run(options, recording, slot),
                 |world| world,
-            );
+            )
+            .or(failure);
         }
         if let Some(timelines) = phases.timelines
             && !report.has_failed()
@@ -209,7 +211,8 @@ impl FurtherPhases for OwnPhases {
                 report,
                 |slot| timelines.run(options, recording, slot),
                 |world| world,
-            );
+            )
+            .or(failure);
         }
         if let Some(rekeying) = phases.rekeying
             && !report.has_failed()
@@ -218,13 +221,14 @@ impl FurtherPhases for OwnPhases {
                 report,
                 |slot| rekeying.run(options, recording, slot),
                 |world| world,
-            );
+            )
+            .or(failure);
         }
         if phases.has_logs && !report.has_failed() {
             let compared =
                 panics::catch(|| ErrorWatch::default().capture(|| compare_logs(case.seed)));
             report.verdict = match compared {
-                Ok(Ok(())) => return None,
+                Ok(Ok(())) => return failure,
                 Ok(Err(violation)) => Verdict::Safety(violation),
                 Err(panic) => Verdict::Panic(panic),
             };
@@ -249,7 +253,8 @@ fn compare_logs(seed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Runs a phase and adds its results to `report`. Returns its recording if it fails.
+/// Runs a phase and adds its results to `report`. Returns its recording if it fails, or is the
+/// first to miss a bound.
 fn run_phase<C>(
     report: &mut Report,
     phase: impl FnOnce(&mut Option<C>) -> Verdict,
@@ -277,9 +282,12 @@ fn run_phase<C>(
         *report.tally.entry(name).or_default() += count;
     }
 
-    if !has_failed {
-        return None;
+    let is_first_miss = report.missed_bound.is_none() && world.observer().missed_bound().is_some();
+    if is_first_miss {
+        report.missed_bound = world.observer().missed_bound().cloned();
     }
-    report.recent = world.observer().recent().map(ToString::to_string).collect();
-    world.take_recording()
+    if has_failed {
+        report.recent = world.observer().recent().map(ToString::to_string).collect();
+    }
+    (has_failed || is_first_miss).then(|| world.take_recording())?
 }

@@ -62,6 +62,7 @@ pub fn registers() -> Simulation {
             .or_typed(Schemas::Extended, typed::simulation(Schemas::Extended))
             .or_typed(Schemas::Migrated, typed::simulation(Schemas::Migrated));
         Simulation::from(check)
+            .with_bounds()
             .with_phases(&OwnPhases)
             .with_recorded_seeds(RECORDED_SEEDS)
     });

@@ -32,7 +32,9 @@ use simulator::streams::stream;
 use simulator::swarm::operators::membership::Operator;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::UNLIMITED;
-use simulator::swarm::{Fault, FaultId, FaultKind, HEAL_BOUND, Options, POLL_INTERVAL, Verdict};
+use simulator::swarm::{
+    Fault, FaultId, FaultKind, HEAL_BOUND, Options, POLL_INTERVAL, StallTimer, Verdict,
+};
 use simulator::world::{Launch, Rotation, client_number};
 use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
 
@@ -436,11 +438,11 @@ impl Phase<'_> {
         what: &str,
         mut is_done: impl FnMut(&mut Self) -> bool,
     ) -> Result<(), String> {
-        let deadline = self.world.now() + HEAL_BOUND;
+        let timer = StallTimer::start(self.world, HEAL_BOUND);
         while !is_done(self) {
-            if self.world.now() >= deadline || self.world.observer().violation().is_some() {
+            if let Err(stall) = timer.check(self.world, what) {
                 return Err(format!(
-                    "{what} ({:?})",
+                    "{stall} ({:?})",
                     self.operator.unfinished(self.world)
                 ));
             }

@@ -32,7 +32,7 @@ use simulator::streams::stream;
 use simulator::swarm::operators::membership::latest_witnessed_batch;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal};
-use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
+use simulator::swarm::{Options, POLL_INTERVAL, StallTimer, Verdict};
 use simulator::world::{Launch, Loss, StoreDamage, request_address};
 use simulator::{Flight, NetworkConfig, Registers, World, WorldConfig};
 
@@ -579,12 +579,10 @@ impl Phase<'_> {
     /// what's still wrong.
     fn repair(&mut self) -> Result<(), String> {
         self.world.network_mut().reconnect();
-        let deadline = self.world.now() + REPAIR_TIMEOUT;
+        let timer = StallTimer::start(self.world, REPAIR_TIMEOUT);
         let mut alive_at = self.world.now();
         while let Err(what) = self.check_health() {
-            if self.world.now() >= deadline || self.world.observer().violation().is_some() {
-                return Err(what);
-            }
+            timer.check(self.world, &what)?;
 
             for id in self.nodes() {
                 if !self.world.host(id).is_starting() && self.world.node(id).is_none() {

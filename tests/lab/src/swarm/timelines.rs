@@ -42,7 +42,7 @@ use simulator::swarm::operators::backups::is_explained_by_faults;
 use simulator::swarm::operators::late_commands::LateCommands;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
-use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
+use simulator::swarm::{Options, POLL_INTERVAL, StallTimer, Verdict};
 use simulator::world::{
     Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address,
 };
@@ -342,11 +342,9 @@ impl<'a> Phase<'a> {
 
     /// Runs the load until `is_done`. Fails with `what` on a timeout.
     fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Step {
-        let deadline = self.world.now() + STEP_TIMEOUT;
+        let timer = StallTimer::start(self.world, STEP_TIMEOUT);
         while !is_done(self) {
-            if self.world.now() >= deadline || self.world.observer().violation().is_some() {
-                return Err(what.to_owned());
-            }
+            timer.check(self.world, what)?;
 
             self.submit_writes();
             self.late_commands.act(self.world);

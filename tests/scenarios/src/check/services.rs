@@ -3,7 +3,7 @@
 //! The simulator must find each bug within a few runs, explain it, and shrink the failing run.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use history::linearizability::Model;
@@ -30,6 +30,8 @@ enum Mistake {
     GlobalVariable,
     SkippedField,
     Panic,
+    /// Stands in for a bug in the framework: one execution on one node goes wrong.
+    Glitch,
 }
 
 /// An order book for one stock.
@@ -79,6 +81,7 @@ enum Reply {
 }
 
 static GLOBAL: AtomicU64 = AtomicU64::new(0);
+static HAS_GLITCHED: AtomicBool = AtomicBool::new(false);
 
 impl Book {
     fn place(&mut self, mut order: Order) -> Reply {
@@ -87,6 +90,9 @@ impl Book {
         } else {
             1
         };
+        if self.mistake == Mistake::Glitch && !HAS_GLITCHED.swap(true, Ordering::Relaxed) {
+            self.last += 1;
+        }
         self.ordered[order.side as usize] += order.shares;
 
         let mut fills = Vec::new();
@@ -315,6 +321,30 @@ fn the_order_of_a_hash_map_is_found_and_explained() {
         "{what}"
     );
     assert!(what.contains("HashMap"), "{what}");
+
+    let text = failure.to_string();
+    assert!(text.contains("the service is not deterministic"), "{text}");
+    assert!(!text.contains("framework"), "{text}");
+}
+
+#[test]
+fn a_difference_that_no_replay_shows_is_not_blamed_on_the_service() {
+    let simulation = Simulation::from(book(Mistake::Glitch));
+    // Several replicas differ from each other, and a single one from the replay after the run.
+    for nodes in [3, 1] {
+        HAS_GLITCHED.store(false, Ordering::Relaxed);
+        let case = format!("--seed 1 --mode hovercraft --with nodes={nodes} --without all");
+        let report = simulation.run(&simulation.parse(&case).unwrap());
+
+        let text = report.verdict.to_string();
+        assert!(report.has_failed());
+        assert!(text.contains("first difference at .order"), "{text}");
+        assert!(
+            text.contains("the service or the framework may be at fault"),
+            "{text}"
+        );
+        assert!(!text.contains("not deterministic"), "{text}");
+    }
 }
 
 #[test]
