@@ -74,6 +74,10 @@ impl Directory {
         self.epoch
     }
 
+    pub(super) fn cluster(&self) -> u64 {
+        self.cluster
+    }
+
     pub(super) fn accepts_cluster(&self, cluster: u64) -> bool {
         self.cluster == 0 || self.cluster == cluster
     }

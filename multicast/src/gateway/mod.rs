@@ -193,6 +193,11 @@ impl Gateway {
         self.directory.epoch()
     }
 
+    /// Returns the cluster id that the nodes have announced, or 0 until they have.
+    pub fn cluster(&self) -> u64 {
+        self.directory.cluster()
+    }
+
     /// Returns the number of requests in flight.
     pub fn in_flight(&self) -> usize {
         self.credits.in_use()

@@ -154,6 +154,12 @@ impl Endpoint {
         self.core.set_admin_wait(wait);
     }
 
+    /// See [`Client::set_timeout`].
+    #[doc(hidden)]
+    pub fn set_timeout(&mut self, timeout: std::time::Duration) {
+        self.core.set_timeout(timeout);
+    }
+
     /// Replaces the seed addresses after a DNS lookup.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {
         if self.directory.set_seeds(seeds) {

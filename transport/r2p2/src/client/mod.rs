@@ -657,6 +657,14 @@ impl Client {
             .set_admin_wait(wait.min(self.cx.config.retransmit_max));
     }
 
+    /// Sets the timeout of later operations, for simulations.
+    ///
+    /// It must not be lowered while operations are held, because they time out in order.
+    #[doc(hidden)]
+    pub const fn set_timeout(&mut self, timeout: Duration) {
+        self.cx.config.timeout = timeout;
+    }
+
     /// Returns the current estimate of the retransmission timeout.
     pub fn retransmit_timeout(&self) -> Duration {
         self.sender.rtt().timeout()
