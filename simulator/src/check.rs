@@ -533,6 +533,7 @@ mod tests {
             submitted_at: Instant::from_nanos(call),
             end: Some((Instant::from_nanos(call + 1), outcome)),
             index: None,
+            receipt: None,
         }
     }
 

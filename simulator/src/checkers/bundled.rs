@@ -27,6 +27,13 @@ pub struct SessionSeq {
     pub(super) seq: u64,
 }
 
+impl SessionSeq {
+    /// Returns the session id.
+    pub fn session(self) -> u64 {
+        self.client
+    }
+}
+
 /// Prints `(client, seq)` to save space, because violations truncate the list of owed replies.
 impl fmt::Debug for SessionSeq {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -8,8 +8,9 @@
 //! - A DROP message proves that a request wasn't executed only if the request has no session. The
 //!   client sends such requests only once.
 //! - The client's log position includes every operation in a session that the client knows was
-//!   executed.
-//! - No operation stays in flight after the client switches clusters.
+//!   executed. It never goes back within a cluster, and only moves to the index in a reply.
+//! - No operation stays in flight after the client switches clusters, and only then does one end as
+//!   *cluster replaced*.
 //!
 //! See docs/internals/protocol/sessions.md.
 
@@ -44,6 +45,8 @@ pub struct Outcomes {
     must_complete: Vec<Ticket>,
     /// The client's cluster id when it was last idle.
     cluster: u64,
+    /// Its position at that time.
+    position: Position,
 }
 
 impl Outcomes {
@@ -55,6 +58,7 @@ impl Outcomes {
             current_datagram: None,
             must_complete: Vec::new(),
             cluster: 0,
+            position: Position::default(),
         }
     }
 
@@ -149,8 +153,9 @@ impl Outcomes {
         ))
     }
 
-    /// Checks that a completed operation's outcome is justified.
-    pub fn check_completion(&mut self, completion: &Completion) -> Result {
+    /// Checks that a completed operation's outcome is justified, for a client whose current cluster
+    /// id is `cluster`.
+    pub fn check_completion(&mut self, completion: &Completion, cluster: u64) -> Result {
         let Completion {
             ticket, outcome, ..
         } = completion;
@@ -173,7 +178,9 @@ impl Outcomes {
                 request.extensions.session.is_none() && self.has_drop(&request)
             }),
             Outcome::NotExecuted(_) => request.is_none(),
-            Outcome::Unknown | Outcome::ClusterReplaced => true,
+            Outcome::ClusterReplaced => cluster != self.cluster,
+            // `own_fate` checks when the client may abandon an operation.
+            Outcome::Unknown => true,
         };
         if is_justified {
             return Ok(());
@@ -218,8 +225,32 @@ impl Outcomes {
             .any(|(header, _)| header.kind == MessageType::Drop && refers_to(&header, request))
     }
 
-    /// Checks an idle client, whose current cluster id is `cluster`.
-    pub fn check_idle(&mut self, cluster: u64) -> Result {
+    /// Checks that the position has moved only forwards, and to the index in the current datagram.
+    fn check_move(&mut self, position: Position) -> Result {
+        let previous = std::mem::replace(&mut self.position, position);
+        if position == previous {
+            return Ok(());
+        }
+
+        let names_position = |(header, _): (Header, _)| {
+            header.kind == MessageType::Response
+                && header.extensions.session.is_some()
+                && header.extensions.entry_index == Some(position.index())
+        };
+        let is_from_reply = self
+            .current_datagram
+            .as_ref()
+            .is_some_and(|(_, packet)| bundles::operations(packet).any(names_position));
+        // Positions of different clusters aren't comparable, so neither is less.
+        if position < previous || !is_from_reply {
+            return self.violation(format!("moved from position {previous} to {position}"));
+        }
+        Ok(())
+    }
+
+    /// Checks an idle client, given its current cluster id and position.
+    pub fn check_idle(&mut self, cluster: u64, position: Position) -> Result {
+        self.check_move(position)?;
         self.current_datagram = None;
         let ignored = self
             .must_complete

@@ -1,6 +1,7 @@
 //! A client treats each operation individually, even within a bundle.
 //!
-//! - An operation finishes by its own deadline.
+//! - An operation finishes exactly once: by its own deadline, or immediately if it's cancelled.
+//! - The client doesn't abandon an operation before that, unless it has lost its key.
 //! - No packet carries a finished operation, or a body other than the submitted one.
 //! - A bundle holds only reads or only writes, as classified by the application.
 //!
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use r2p2::Instant;
-use r2p2::client::{Class, Ticket};
+use r2p2::client::{Class, Completion, Outcome, Ticket};
 use r2p2::wire::{Header, MessageType, Session};
 
 use super::bundled::SessionSeq;
@@ -59,6 +60,34 @@ impl OwnFate {
         self.deadlines.insert((deadline, ticket));
     }
 
+    /// Records that the application cancels an operation, which is then overdue.
+    pub fn on_cancel(&mut self, ticket: Ticket) {
+        if let Some(operation) = self.pending.get_mut(&ticket) {
+            self.deadlines.remove(&(operation.deadline, ticket));
+            operation.deadline = Instant::ZERO;
+            self.deadlines.insert((Instant::ZERO, ticket));
+        }
+    }
+
+    /// Checks that a completion is for an open operation, and doesn't abandon it early.
+    pub fn check_completion(
+        &self,
+        now: Instant,
+        completion: &Completion,
+        may_have_lost_key: bool,
+    ) -> Result {
+        let ticket = completion.ticket;
+        let Some(&Submitted { deadline, .. }) = self.pending.get(&ticket) else {
+            return Err(self.violation(format!("completed {ticket:?}, which is not open")));
+        };
+        if completion.outcome == Outcome::Unknown && now < deadline && !may_have_lost_key {
+            return Err(self.violation(format!(
+                "abandoned {ticket:?} at {now:?}, but it is due at {deadline:?}"
+            )));
+        }
+        Ok(())
+    }
+
     /// Records the completion of an operation.
     pub fn on_completion(&mut self, ticket: Ticket) {
         if let Some(operation) = self.pending.remove(&ticket) {
@@ -97,7 +126,9 @@ impl OwnFate {
             }
 
             let session_seq = SessionSeq::from(session);
-            let ticket = ticket_of(&header);
+            // The client may have queued a packet before the application cancelled its operation.
+            // That packet leaves ahead of the completion, but the client has forgotten its ticket.
+            let ticket = ticket_of(&header).or_else(|| self.cancelled());
             let is_current = match ticket {
                 Some(ticket) => {
                     *self.session_seqs.entry(ticket).or_insert(session_seq) == session_seq
@@ -138,6 +169,12 @@ impl OwnFate {
             )));
         }
         Ok(())
+    }
+
+    /// Returns the operation that has been cancelled, but has yet to complete.
+    fn cancelled(&self) -> Option<Ticket> {
+        let &(deadline, ticket) = self.deadlines.first()?;
+        (deadline == Instant::ZERO).then_some(ticket)
     }
 
     fn violation(&self, what: String) -> Violation {

@@ -114,6 +114,12 @@ impl Injector {
             settings.slow_read_time = Duration::from_micros(50) * 10_u32.pow(exponent);
         }
 
+        if let Some(timeout) = options.workload.impatience() {
+            for client in (options.sessionless_clients()..options.clients.count()).step_by(2) {
+                world.client_mut(client).set_timeout(timeout);
+            }
+        }
+
         let mut injector = Self {
             operator: Operator::new(options),
             rollout: Rollout::new(options, world),
@@ -416,6 +422,12 @@ impl Injector {
                     options.clients.plain + rng.random_range(0..options.clients.with_sessions);
                 self.stragglers.start_replies(world, fault.id, client);
             }
+            FaultKind::LateRequests => {
+                let client =
+                    options.clients.plain + rng.random_range(0..options.clients.with_sessions);
+                self.stragglers
+                    .start_requests(world, fault.id, client, rng.random());
+            }
             FaultKind::SlowStep => self.delay_step(options, world, fault, rng)?,
             FaultKind::Outage => {
                 self.start_partition(world, fault.id, isolate_every_node(world));
@@ -665,6 +677,8 @@ impl Injector {
 
         for client in 0..world.clients().count() {
             world.network_mut().set_nat(client, None);
+            let timeout = world.config().client.timeout;
+            world.client_mut(client).set_timeout(timeout);
         }
         if options.network.moves {
             world.cluster_mut().publish_addresses();

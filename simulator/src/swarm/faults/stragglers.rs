@@ -15,9 +15,10 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use crate::flight::{Flight, message};
+use crate::streams::scramble;
 use crate::swarm::options::FaultId;
-use crate::world::{aggregator_address, client_address};
-use crate::{Party, World};
+use crate::world::{aggregator_address, client_address, gateway_address};
+use crate::{Party, World, bundles};
 
 /// Datagrams held per fault. Any excess is dropped, unless the fault only holds copies.
 const HELD_MAX: usize = 256;
@@ -100,7 +101,7 @@ struct ActiveFault {
 #[derive(Debug, Default)]
 struct Held {
     datagrams: Vec<Datagram>,
-    /// The node whose messages are held, or `None` for client replies and filters.
+    /// The node whose messages are held, or `None` for a client's packets and filters.
     node: Option<u16>,
     /// Cuts the node off from its peers until it has verified its received snapshot.
     is_deaf: bool,
@@ -196,6 +197,39 @@ impl Stragglers {
                 datagrams.push(Datagram::capture(flight));
             }
             false
+        });
+        self.0.insert(id, ActiveFault { loss_rule, held });
+    }
+
+    /// Starts holding back a third of the requests in the sessions of `client`, chosen by `salt`.
+    ///
+    /// Retransmissions keep their rid, so they are held too. If the client abandons such an
+    /// operation, its copies arrive after the client's later operations.
+    pub(super) fn start_requests(
+        &mut self,
+        world: &mut World,
+        id: FaultId,
+        client: usize,
+        salt: u64,
+    ) {
+        let held = Rc::<RefCell<Held>>::default();
+        let shared = held.clone();
+        let loss_rule = world.network_mut().lose_when(move |flight| {
+            if flight.from != Party::Client(client) || flight.what != "request" {
+                return false;
+            }
+            let is_late = bundles::operations(flight.packet)
+                .next()
+                .is_some_and(|(header, _)| {
+                    let is_in_session = header.extensions.session.is_some_and(|it| it.client != 0);
+                    is_in_session && scramble(salt ^ u64::from(header.rid)).is_multiple_of(3)
+                });
+
+            let datagrams = &mut shared.borrow_mut().datagrams;
+            if is_late && datagrams.len() < HELD_MAX {
+                datagrams.push(Datagram::capture(flight));
+            }
+            is_late
         });
         self.0.insert(id, ActiveFault { loss_rule, held });
     }
@@ -311,6 +345,14 @@ fn deliver(world: &mut World, datagrams: impl IntoIterator<Item = Datagram>) {
             (Party::Node(id), Party::Client(number)) => {
                 world.tally_mut().count("replies_held_back");
                 (world.host(id).addresses().requests, client_address(number))
+            }
+            (Party::Client(number), _) => {
+                world.tally_mut().count("requests_held_back");
+                let receiver = match to {
+                    Party::Node(id) => world.host(id).addresses().requests,
+                    _ => gateway_address(),
+                };
+                (client_address(number), receiver)
             }
             _ => (address(from), address(to)),
         };

@@ -7,7 +7,7 @@
 use hovercraft_core::admin::{AdminCommand, Applicant, Precondition, Setting};
 use hovercraft_core::membership::UNCLAIMED;
 use hovercraft_core::node::AdminRequest;
-use hovercraft_core::{Incarnation, LogIndex, MemberId, Node, NodeId};
+use hovercraft_core::{ClusterId, Incarnation, LogIndex, MemberId, Node, NodeId};
 use r2p2::Address;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -67,6 +67,15 @@ impl LateCommands {
         for late in due {
             world.tally_mut().count("late_commands");
             deliver(world, late.node, &late.command, late.precondition);
+
+            // A command for a cluster that used to have these addresses can match in everything but
+            // the cluster id.
+            if let Some(node) = world.node(late.node) {
+                let current = node.members_report().precondition();
+                let other = ClusterId(current.cluster().0 ^ 1);
+                let seen = Precondition::new(other, current.term(), current.config_index());
+                deliver(world, late.node, &late.command, seen);
+            }
         }
     }
 }

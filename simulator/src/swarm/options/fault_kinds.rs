@@ -140,6 +140,8 @@ fault_kinds! {
     BitRot { name: "bitrot", every: 2, lasts: 0 },
     /// Duplicate replies reach a client after it has reused their request ids.
     LateReplies { name: "lateanswers", every: 2, lasts: 3 },
+    /// Some requests of a client are held back with all their retransmissions, while others pass.
+    LateRequests { name: "laterequests", every: 2, lasts: 2 },
     /// Each node's next snapshot or WAL step of one kind is slow, or a node hangs on startup.
     SlowStep { name: "slowstep", every: 1, lasts: 4 },
     /// All nodes are disconnected for longer than short sessions take to expire.

@@ -494,6 +494,10 @@ impl Options {
             FaultKind::LateReplies => {
                 unlimited_if(self.clients.few_rids.is_some() && self.router().is_none())
             }
+            // A late request would bypass its client's NAT.
+            FaultKind::LateRequests => unlimited_if(
+                self.workload.late_requests && self.router().is_none() && !self.network.nats,
+            ),
             FaultKind::SlowStep => {
                 unlimited_if(self.processes.slow_steps && self.cluster.is_replicated())
             }
@@ -739,6 +743,8 @@ impl Options {
             ("snapshot-commands", self.operator.snapshot_commands),
             ("small-windows", self.limits.small_windows),
             ("few-rids", self.clients.few_rids.is_some()),
+            ("impatience", self.workload.impatience().is_some()),
+            ("late-requests", self.workload.late_requests),
             ("slow-steps", self.processes.slow_steps),
             ("outages", self.outage_min().is_some()),
             ("tails", self.partitions.tails),

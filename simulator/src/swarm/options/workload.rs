@@ -28,6 +28,11 @@ pub struct WorkloadOptions {
     pub wrong_kinds: f64,
     /// Fraction of operations that are canceled.
     pub cancels: f64,
+    /// Makes the clients impatient, in a run with `cancels`: they cancel bundles, and every
+    /// second client has this timeout during the faults.
+    pub timeout: Option<Duration>,
+    /// Some of a client's requests arrive long after its later ones.
+    pub late_requests: bool,
     /// Fraction of writes that set timers or send events.
     pub reminders: f64,
 }
@@ -59,12 +64,22 @@ impl WorkloadOptions {
             long_replies: sampler.share("long replies", 0.2),
             wrong_kinds: sampler.share("wrong kinds", 0.3),
             cancels: sampler.share("cancels", 0.1),
+            timeout: sampler
+                .chance("impatience", 0.5)
+                .then(|| Duration::from_millis(*sampler.pick("timeout", &[1, 4, 25, 80]))),
+            late_requests: sampler.chance("late requests", 0.25),
             reminders: if sampler.chance("reminders", 0.3) {
                 0.3
             } else {
                 0.0
             },
         }
+    }
+
+    /// Returns the timeout of impatient clients, if the run has any. A timeout abandons an
+    /// operation, so whatever rules out cancellations rules it out too.
+    pub fn impatience(&self) -> Option<Duration> {
+        self.timeout.filter(|_| self.cancels > 0.0)
     }
 
     /// Writes the last line of the description, without a newline.

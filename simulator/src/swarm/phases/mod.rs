@@ -291,7 +291,6 @@ fn run_faults(
             workload.burst(options, world);
         }
         workload.act(options, world);
-        workload.read_locally(world);
 
         let next = end
             .min(injector.next_change_at())

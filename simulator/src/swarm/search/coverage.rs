@@ -227,6 +227,7 @@ pub const STATES: &[(&str, &str)] = &[
         "read_rounds_started",
     ),
     ("copies of replies held back", "replies_held_back"),
+    ("requests held back", "requests_held_back"),
     ("late replies ignored by clients", "client_responses_late"),
     ("sessions opened", "sessions_opened"),
     ("sessions expired", "sessions_expired"),

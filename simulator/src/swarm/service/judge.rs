@@ -22,6 +22,7 @@ use super::executed::{Executed, Logs, Record, lock};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
 use super::plan::Plan;
+use super::receipts::find_broken_promise;
 use super::replay::replay;
 use crate::checkers::Violation;
 use crate::probe::{Action, Call, CallResult};
@@ -108,6 +109,9 @@ pub(crate) fn judge(
         return Verdict::Clean;
     };
     if let Some(what) = find_excess_execution(plan, log, operations) {
+        return Verdict::Safety(Violation::InvalidReply { what });
+    }
+    if let Some(what) = find_broken_promise(options, plan, log, operations) {
         return Verdict::Safety(Violation::InvalidReply { what });
     }
     if let Some(what) = find_real_time_violation(plan, operations) {

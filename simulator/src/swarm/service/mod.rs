@@ -13,6 +13,7 @@ pub(crate) mod keys;
 pub(crate) mod observed;
 pub(crate) mod operation;
 pub(crate) mod plan;
+mod receipts;
 mod replay;
 mod shortest;
 #[cfg(feature = "shell")]

@@ -1,5 +1,6 @@
 use bytes::Bytes;
 use hovercraft_core::LogIndex;
+use hovercraft_core::client::Executed;
 use r2p2::Instant;
 use r2p2::client::Outcome;
 
@@ -19,6 +20,17 @@ pub(crate) struct Operation {
     pub(crate) end: Option<(Instant, Outcome)>,
     /// Where the service executed it, according to the reply.
     pub(crate) index: Option<LogIndex>,
+    /// `None` unless it was sent in a session, and has ended.
+    pub(crate) receipt: Option<Receipt>,
+}
+
+/// What the application is told when an operation ends, besides its reply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Receipt {
+    pub(crate) session: u64,
+    pub(crate) executed: Executed,
+    /// The last index that the service sees in the entries up to the client's position.
+    pub(crate) position: LogIndex,
 }
 
 impl Operation {

@@ -395,6 +395,7 @@ impl<'a> Replica<'a> {
             submitted_at: now,
             end: Some((now + Duration::from_nanos(1), outcome)),
             index: Some(context.index()),
+            receipt: None,
         });
         reply
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::client::Executed;
 use hovercraft_core::{Class, Mode};
 use r2p2::Instant;
 use r2p2::client::{Completion, NotExecuted, Outcome, SubmitError, Ticket};
@@ -19,14 +20,23 @@ use self::sessions::Sessions;
 use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, random_delay};
 use super::service::age::Age;
 use super::service::executed::{Logs, lock};
-use super::service::operation::Operation;
+use super::service::operation::{Operation, Receipt};
 use super::service::plan::{Build, Generator, Plan, SimulatedClient};
-use crate::World;
 use crate::checkers::Violation;
 use crate::probe::CallResult;
 use crate::streams::stream;
+use crate::{Party, World};
 
 const MEAN_CANCEL_DELAY: Duration = Duration::from_millis(5);
+
+/// The mean time after which an impatient client cancels: before it has sent anything, while the
+/// request is in the network, while the nodes order it, or around its first retransmission.
+const IMPATIENT_CANCEL_DELAYS: [Duration; 4] = [
+    Duration::ZERO,
+    Duration::from_micros(10),
+    Duration::from_micros(200),
+    Duration::from_millis(3),
+];
 
 const TAIL_OPERATIONS: usize = 48;
 
@@ -55,6 +65,10 @@ struct ClientWork {
     operations_left: usize,
     pipeline: usize,
     bursts: Option<(Bundles, SmallRng)>,
+    /// Picks the operations to cancel, if the client is impatient.
+    impatience: Option<SmallRng>,
+    /// How many bundles the client had sent when it last acted.
+    bundles_sent: u64,
     next_submit_at: Instant,
     outstanding: BTreeMap<Ticket, Outstanding>,
 }
@@ -94,6 +108,9 @@ impl ClientWork {
             operations_left: options.workload.operations * bundles.map_or(1, Bundles::load_factor),
             pipeline: options.workload.pipeline.max(burst),
             bursts: bundles.map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
+            impatience: (has_session && options.workload.impatience().is_some())
+                .then(|| stream(options.seed, "impatience", number as u64)),
+            bundles_sent: 0,
             next_submit_at: Instant::ZERO,
             outstanding: BTreeMap::new(),
         }
@@ -105,6 +122,34 @@ impl ClientWork {
 
     fn generate_of_class(&mut self, build: &Build, class: Class) -> Option<Bytes> {
         build.generate_of_class(class, &mut self.rng, &mut self.state, &mut self.generator)
+    }
+
+    /// Sometimes arranges to cancel the operations from index `first` on, or about half of them,
+    /// in random order. `odds` is how many calls it takes on average.
+    fn lose_patience(&mut self, now: Instant, first: usize, odds: u32) {
+        let Some(rng) = &mut self.impatience else {
+            return;
+        };
+        if !rng.random_ratio(1, odds) {
+            return;
+        }
+
+        let delay = IMPATIENT_CANCEL_DELAYS[rng.random_range(0..IMPATIENT_CANCEL_DELAYS.len())];
+        let cancels_all: bool = rng.random();
+        for pending in self.outstanding.values_mut() {
+            if pending.operation_index >= first && (cancels_all || rng.random()) {
+                pending.cancel_at = now + delay.mul_f64(rng.random_range(0.0..2.0));
+            }
+        }
+    }
+
+    fn cancel_due(&mut self, world: &mut World) {
+        for (&ticket, pending) in &mut self.outstanding {
+            if pending.cancel_at <= world.now() {
+                pending.cancel_at = Instant::FAR_FUTURE;
+                world.client_mut(self.state.number).cancel(ticket);
+            }
+        }
     }
 
     fn may_submit(&self) -> bool {
@@ -186,6 +231,7 @@ impl Workload {
         for (number, client) in self.clients.iter_mut().enumerate() {
             client.operations_left = if client.state.has_session { more } else { 0 };
             client.next_submit_at = world.now();
+            client.impatience = None;
             for (&ticket, pending) in &mut client.outstanding {
                 pending.cancel_at = Instant::FAR_FUTURE;
                 if !client.state.has_session {
@@ -201,7 +247,8 @@ impl Workload {
         }
     }
 
-    /// Processes completions, then cancels and submits the operations that are due.
+    /// Processes completions, then cancels and submits the operations that are due, and reads
+    /// locally.
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
@@ -224,16 +271,21 @@ impl Workload {
                 }
             }
 
-            for (&ticket, pending) in &mut self.clients[number].outstanding {
-                if pending.cancel_at <= now {
-                    pending.cancel_at = Instant::FAR_FUTURE;
-                    world.client_mut(number).cancel(ticket);
-                }
-            }
-
+            self.clients[number].cancel_due(world);
             while self.clients[number].may_submit() && self.clients[number].next_submit_at <= now {
                 self.take_turn(options, world, number);
             }
+
+            // Few requests are bundles, so aim at the moments when one has just left.
+            let client = &mut self.clients[number];
+            let bundles_sent = world.client(number).counters().bundles_sent;
+            if std::mem::replace(&mut client.bundles_sent, bundles_sent) < bundles_sent {
+                client.lose_patience(now, 0, 3);
+            }
+        }
+
+        if let Some(reader) = &mut self.local_reader {
+            reader.act(world, &self.plan, &self.logs, &self.operations);
         }
     }
 
@@ -254,12 +306,6 @@ impl Workload {
             for client in &mut self.clients {
                 client.state.version = self.version;
             }
-        }
-    }
-
-    pub(super) fn read_locally(&mut self, world: &mut World) {
-        if let Some(reader) = &mut self.local_reader {
-            reader.act(world, &self.plan, &self.operations);
         }
     }
 
@@ -301,6 +347,8 @@ impl Workload {
             };
             self.submit(options, world, number, think, class);
         }
+        self.clients[number].lose_patience(world.now(), first, 8);
+        self.clients[number].cancel_due(world);
         world.client_mut(number).drive();
     }
 
@@ -422,6 +470,7 @@ impl Workload {
             submitted_at: world.now(),
             end: None,
             index: None,
+            receipt: None,
         });
         Ok(())
     }
@@ -529,6 +578,7 @@ impl Workload {
             }
             _ => None,
         };
+        operation.receipt = receipt(world, number, &completion);
         operation.end = Some((at, completion.outcome));
     }
 
@@ -553,4 +603,22 @@ impl Workload {
             ) => false,
         }
     }
+}
+
+/// Returns what the application of `client` can tell about an operation, if that was sent in a
+/// session.
+fn receipt(world: &mut World, client: usize, completion: &Completion) -> Option<Receipt> {
+    let session = world.client_mut(client).session_of(completion.ticket)?;
+    let endpoint = world.client(client);
+    let now = world.local_now(Party::Client(client));
+    let executed = match endpoint.result(now, completion.outcome.clone()) {
+        Ok(_) => Executed::Yes,
+        Err(error) => error.executed(),
+    };
+    let numbers = world.checkers().numbers();
+    Some(Receipt {
+        session,
+        executed,
+        position: numbers.last_number_at(endpoint.position().index()),
+    })
 }

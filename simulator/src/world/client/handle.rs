@@ -1,16 +1,19 @@
+use std::time::Duration;
+
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::client::{
     Class, Completion, Endpoint, EndpointOutput, Notification, Receivers, Recipient, SubmitError,
     Ticket,
 };
-use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 use rand::Rng;
 
 use super::host::{ClientHost, ConsumedEvent};
 use super::hosts::Clients;
 use crate::addresses::{REQUEST_GROUP, client_address, gateway_address};
+use crate::checkers::Violation;
 use crate::event::EventKind;
 use crate::flight::Party;
 use crate::recording::outcome_name;
@@ -80,7 +83,7 @@ impl<'a> ClientMut<'a> {
         let ticket = host.endpoint_mut().submit(local, class, body.clone())?;
 
         if self.cx.config.checks {
-            let deadline = local + self.cx.config.client.timeout;
+            let deadline = local + host.endpoint().core().config().timeout;
             host.own_fate()
                 .on_submit(ticket, class, body.clone(), deadline);
         }
@@ -93,7 +96,13 @@ impl<'a> ClientMut<'a> {
 
     /// Cancels an operation.
     pub fn cancel(&mut self, ticket: Ticket) {
+        self.host_mut().own_fate().on_cancel(ticket);
         self.with_endpoint(|endpoint, now| _ = endpoint.cancel(now, ticket));
+    }
+
+    /// Sets the timeout of later operations. It may be lowered only while none is outstanding.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        self.host_mut().endpoint_mut().set_timeout(timeout);
     }
 
     /// Closes the session.
@@ -117,6 +126,11 @@ impl<'a> ClientMut<'a> {
         self.cx.checkers[0]
             .numbers()
             .number_in_bundle(completion.entry_index?, name)
+    }
+
+    /// The session in which an operation was sent, if any.
+    pub(crate) fn session_of(&mut self, ticket: Ticket) -> Option<u64> {
+        Some(self.host_mut().own_fate().session_seq(ticket)?.session())
     }
 
     /// Drains the timestamped events from the service.
@@ -188,6 +202,10 @@ impl<'a> ClientMut<'a> {
             return;
         };
 
+        if !self.clients.is_operator(self.number) {
+            self.receive_strays(from, &packet);
+        }
+
         let local = self.local_now();
         let host = self.clients.host_mut(self.number);
         if self.cx.config.checks {
@@ -197,6 +215,33 @@ impl<'a> ClientMut<'a> {
             host.endpoint_mut().handle_datagram(local, from, &packet);
         }
         self.drive();
+    }
+
+    /// Lets the imposter, if there is one, send its variants of `packet` ahead of it.
+    fn receive_strays(&mut self, from: Address, packet: &Bytes) {
+        let local = self.local_now();
+        let Some(imposter) = self.fabric.imposter_mut() else {
+            return;
+        };
+        let strays = imposter.strays();
+        let endpoint = self.clients.host_mut(self.number).endpoint_mut();
+        self.cx
+            .record_verdict(strays.attack_client(local, self.number, endpoint, from, packet));
+
+        let Some(report) = strays.report_of_other_group(packet) else {
+            return;
+        };
+        let known = |endpoint: &Endpoint| (endpoint.core().cluster(), endpoint.epoch());
+        let before = known(endpoint);
+        // The client only reads a report when it's polled.
+        self.with_endpoint(|endpoint, now| endpoint.handle_datagram(now, from, &report));
+        if known(self.host_mut().endpoint()) != before {
+            self.cx
+                .record_verdict(Err(Violation::InvalidMessageAccepted {
+                    receiver: Party::Client(self.number),
+                    what: "the members of another group",
+                }));
+        }
     }
 
     /// Handles the client's outputs and schedules its next timeout.
@@ -274,8 +319,11 @@ impl<'a> ClientMut<'a> {
         let client = self.number;
         let now = self.cx.now();
         if !self.clients.is_operator(client) {
-            self.cx
-                .record_verdict(self.clients.host_mut(client).check_completion(&completion));
+            if self.cx.config.checks {
+                let local = self.local_now();
+                let verdict = self.host_mut().check_completion(local, &completion);
+                self.cx.record_verdict(verdict);
+            }
             if let Some(recording) = self.cx.observer.recording() {
                 recording.record_completion(now, client, &completion);
             }

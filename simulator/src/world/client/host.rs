@@ -255,27 +255,32 @@ impl ClientHost {
     /// Checks that an outcome is consistent with the packets that the client sent and received.
     ///
     /// Must be called before [`complete`](Self::complete).
-    pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
+    pub(super) fn check_completion(
+        &mut self,
+        local: Instant,
+        completion: &Completion,
+    ) -> checkers::Result {
+        let core = self.endpoint.core();
         if let Some(first_packet) = self.outcomes.first_packet(completion.ticket) {
-            self.session_use.on_completion(
-                first_packet,
-                &completion.outcome,
-                self.endpoint.core().config(),
-            );
-        }
-        if !self.own_fate.is_open(completion.ticket) {
-            return Ok(());
+            self.session_use
+                .on_completion(first_packet, &completion.outcome, core.config());
         }
 
+        // A client that changes its key, or learns that it's refused, drops its session.
+        let has_key = core.config().nonce_seed.is_some() || core.key_refusal().is_some();
+        let may_have_lost_key = has_key && core.session().is_none();
+        self.own_fate
+            .check_completion(local, completion, may_have_lost_key)?;
         self.outcomes
             .check_position(completion, self.endpoint.position())?;
-        self.outcomes.check_completion(completion)
+        self.outcomes.check_completion(completion, core.cluster())
     }
 
     /// `local` and `timeout_at` are both on the client's clock.
     pub(super) fn check_idle(&mut self, local: Instant, timeout_at: Instant) -> checkers::Result {
         self.own_fate.check_idle(timeout_at)?;
-        self.outcomes.check_idle(self.endpoint.core().cluster())?;
+        self.outcomes
+            .check_idle(self.endpoint.core().cluster(), self.endpoint.position())?;
         self.session_use
             .check_idle(local, timeout_at, self.endpoint.core())?;
         self.self_check.run(|| self.endpoint.check())

@@ -1,13 +1,14 @@
 //! Injects invalid internal messages, and checks that they have no effect.
 //!
 //! Each is a real message with a field that docs/internals/protocol/messages.md forbids, or one
-//! that makes no sense in the receiver's state.
+//! that makes no sense in the receiver's state. Clients and gateways get [`Strays`] instead.
 
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use hovercraft_core::message::{
-    AppendAck, Armed, ENVELOPE_LEN, Envelope, Installed, Message, NUMBER_MAX, Refusal, Refused,
+    AppendAck, Armed, ENVELOPE_LEN, Envelope, Installed, Message, NUMBER_MAX, ReadAck, ReadIndex,
+    ReadRound, Refusal, Refused,
 };
 use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId};
 use hovercraft_multicast::Role;
@@ -17,6 +18,7 @@ use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore};
 
+use super::strays::Strays;
 use crate::addresses::{PEER_PORT, peer_address};
 use crate::checkers::{self, Violation};
 use crate::flight::{Party, internal_kind, internal_packets, message};
@@ -35,6 +37,7 @@ pub(crate) struct Imposter {
     share: f64,
     hosts: u16,
     rng: SmallRng,
+    strays: Strays,
 }
 
 impl Imposter {
@@ -43,7 +46,12 @@ impl Imposter {
             share,
             hosts: world.hosts(),
             rng: stream(world.seed, "imposter", 0),
+            strays: Strays::new(world.seed),
         }
+    }
+
+    pub(crate) fn strays(&mut self) -> &mut Strays {
+        &mut self.strays
     }
 
     /// May feed a node invalid variants of the `packet` that it's about to receive, and checks that
@@ -124,11 +132,18 @@ impl Imposter {
 
     /// Picks how many invalid variants of `packet` to try.
     ///
-    /// Rare kinds of message are always attacked.
+    /// Rare kinds of message are always attacked. Those for direct reads count as rare, because
+    /// most runs have few or none.
     fn pick_attempt_count(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(
             internal_kind(packet),
-            "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk"
+            "arm"
+                | "armed"
+                | "installed"
+                | "timeout_now"
+                | "snapshot_chunk"
+                | "read_round"
+                | "read_ack"
         );
         if is_rare || self.rng.random_bool(self.share) {
             ATTEMPTS
@@ -410,7 +425,28 @@ fn corrupt_field(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Opti
         Message::Heartbeat(heartbeat) if field < 2 => heartbeat.last = NUMBER_MAX,
         Message::Heartbeat(heartbeat) => heartbeat.commit = NUMBER_MAX,
         Message::CommitNotice(notice) => notice.commit = NUMBER_MAX,
+        // Query numbers restart with each process, so this would answer all of the node's queries.
+        Message::ReadRound(round) if field < 2 => {
+            let me = node.me().node();
+            let reply = round.replies.iter().find(|reply| reply.node == me)?;
+            *round = ReadRound {
+                round: None,
+                commit: 0,
+                replies: vec![ReadIndex {
+                    process: !reply.process,
+                    query: IMPLAUSIBLE_NUMBER,
+                    index: 0,
+                    ..*reply
+                }],
+            };
+        }
         Message::ReadRound(round) => round.commit = NUMBER_MAX,
+        Message::ReadAck(ack) if field < 2 => {
+            *ack = ReadAck {
+                round: Some(IMPLAUSIBLE_NUMBER),
+                query: None,
+            }
+        }
         Message::ReadAck(ack) => ack.round = Some(NUMBER_MAX),
         Message::Vote(vote) => match field {
             0 => vote.last = NUMBER_MAX,
@@ -561,6 +597,7 @@ fn rejected_count(node: &Node) -> u64 {
         + counters.snapshot_reports_ignored
         + counters.snapshots_offered
         + counters.bodies_unexpected
+        + counters.read_indexes_outdated
         + counters.peer_messages_ignored_stale_store
         + counters.peer_messages_ignored_no_peer_hello
         + counters.peer_messages_ignored_other_cluster

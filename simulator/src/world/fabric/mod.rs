@@ -7,5 +7,6 @@ pub(super) mod nat;
 mod outside;
 pub(super) mod path;
 pub(super) mod seals;
+mod strays;
 pub(super) mod traffic;
 pub(super) mod transit;

@@ -67,7 +67,7 @@ impl<'a> Driver<'a> {
         if let Some(seals) = self.fabric.seals_mut() {
             seals.set_member_count(self.id, host.peer_addresses().len() + 1);
         }
-        let Some(datagram) = &self.fabric.unseal(datagram, host.wall_time(now), self.cx) else {
+        let Some(datagram) = &mut self.fabric.unseal(datagram, host.wall_time(now), self.cx) else {
             return;
         };
 
@@ -91,6 +91,7 @@ impl<'a> Driver<'a> {
             let origin = (sender, datagram.source);
             let verdict = imposter.attack_node(local, host.node_mut(), origin, &datagram.packet);
             self.cx.record_verdict(verdict);
+            imposter.strays().damage_body(&mut datagram.packet);
         }
         self.cx.record_verdict(host.receive(now, arrived, datagram));
     }

@@ -123,6 +123,14 @@ impl<'a> GatewayMut<'a> {
             return;
         };
 
+        if let Some(imposter) = self.fabric.imposter_mut()
+            && let Forwarder::Gateway(gateway, ..) = core
+        {
+            let strays = imposter.strays();
+            self.cx
+                .record_verdict(strays.attack_gateway(local, gateway, from, &packet));
+        }
+
         let handled = core.handle_packet(local, from, is_from_node, packet);
         self.drive(Some(handled));
     }

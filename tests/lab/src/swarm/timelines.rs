@@ -19,11 +19,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_admin::operator::{Copied, OperatorError};
 use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::applier::LocalQuery;
 use hovercraft_core::client::{Class, Notification, Ticket};
 use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId, UnixTime};
+use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId, Position, UnixTime};
 use hovercraft_simulated_disk::{Loss, SimulatedDisk};
 use hovercraft_storage::backups::{Backup, choose};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
@@ -65,6 +66,8 @@ const RECOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const AHEAD: i64 = 86_400_000_000_000;
 /// How many of a lost cluster's last datagrams are replayed later.
 const LATE_MAX: usize = 96;
+/// Long enough for a local read to wait through a recovery.
+const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of the phase in which a cluster is lost, and then restored or recovered.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -187,6 +190,7 @@ struct Phase<'a> {
     options: Timelines,
     world: &'a mut World,
     rng: SmallRng,
+    local_reads: SmallRng,
     audit: Audit,
     /// The current cluster's hosts.
     nodes: Vec<u16>,
@@ -235,6 +239,7 @@ impl<'a> Phase<'a> {
         };
         Self {
             options,
+            local_reads: stream(world.config().seed, "local reads", 0),
             world,
             audit: Audit::new(CLIENTS),
             nodes: HOSTS[0].to_vec(),
@@ -349,6 +354,7 @@ impl<'a> Phase<'a> {
             }
 
             self.submit_writes();
+            self.read_locally();
             self.late_commands.act(self.world);
             if let Some(archiving) = &mut self.archiving {
                 archiving.act(self.world);
@@ -395,6 +401,23 @@ impl<'a> Phase<'a> {
                 self.submit(client);
             }
         }
+    }
+
+    /// Sometimes reads a node's replica at or just after a client's position, which may be from
+    /// another timeline. The process's checker verifies where the read runs.
+    fn read_locally(&mut self) {
+        let rng = &mut self.local_reads;
+        if !rng.random_ratio(1, 8) {
+            return;
+        }
+        let id = rng.random_range(1..=self.world.hosts());
+        let seen = self.world.client(rng.random_range(0..CLIENTS)).position();
+        let after = Position::new(seen.cluster(), seen.index() + rng.random_range(0..3));
+
+        self.world.host_mut(id).take_local_replies();
+        self.world
+            .node_mut(id)
+            .read_locally(LocalQuery::Metrics, after, LOCAL_READ_TIMEOUT);
     }
 
     /// Submits a write, or up to three together if they can be bundled.
