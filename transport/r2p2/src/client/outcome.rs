@@ -56,8 +56,9 @@ pub enum Outcome {
     NotExecuted(NotExecuted),
     /// The operation timed out, was cancelled, or lost its key, and may have been executed.
     ///
-    /// Without sessions it may still execute later. With a session, the client's next request makes
-    /// the servers ignore late copies.
+    /// Without sessions it may still execute later. With a session, the servers ignore late copies
+    /// once they have executed a request that was made after all operations that overlapped this
+    /// one had ended.
     Unknown,
     /// The servers rejected the operation because its session is expired or unknown, but may have
     /// executed an earlier transmission. Later operations use a new session.
