@@ -114,6 +114,13 @@ impl Contents {
         true
     }
 
+    pub(super) fn edit(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
+        change(&mut self.cached);
+        self.durable.clone_from(&self.cached);
+        self.dirty_pages.clear();
+        self.flipped.clear();
+    }
+
     pub(super) fn has_flips(&self) -> bool {
         !self.flipped.is_empty()
     }
@@ -167,6 +174,14 @@ impl Values {
 
     pub(super) fn sync(&mut self) {
         self.durable.extend(self.unsynced.drain(..).flatten());
+    }
+
+    pub(super) fn edit<T>(
+        &mut self,
+        change: impl FnOnce(&mut BTreeMap<String, Vec<u8>>) -> T,
+    ) -> T {
+        self.sync();
+        change(&mut self.durable)
     }
 
     /// A database is log-structured, so only a prefix of the unsynced changes can survive.

@@ -28,6 +28,7 @@ mod process;
 mod tests;
 mod tree;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -36,7 +37,7 @@ pub use faults::{Fault, Loss, Trap};
 use contents::Contents;
 use hovercraft_core::file_system::Files;
 use machine::Shared;
-use process::Process;
+use process::{DATABASE_FILE, Process};
 
 /// A handle to a simulated disk. Clones share the same disk.
 #[derive(Clone, Debug)]
@@ -172,6 +173,28 @@ impl SimulatedDisk {
         for contents in self.0.lock().tree().all_contents() {
             contents.undo_flips();
         }
+    }
+
+    /// Returns a file's bytes, including those in unreadable pages.
+    pub fn read(&self, path: &Path) -> Option<Vec<u8>> {
+        self.with_contents(path, |contents| contents.bytes().to_vec())
+    }
+
+    /// Changes a file durably, as a faulty disk would. Traps and faults don't apply.
+    pub fn edit(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+        self.with_contents(path, |contents| contents.edit(change));
+    }
+
+    /// Like [`Self::edit`], for the database in `directory`. Returns `None` if there is none.
+    pub fn edit_database<T>(
+        &self,
+        directory: &Path,
+        change: impl FnOnce(&mut BTreeMap<String, Vec<u8>>) -> T,
+    ) -> Option<T> {
+        let mut machine = self.0.lock();
+        let tree = machine.tree();
+        let inode = tree.find(&directory.join(DATABASE_FILE)).ok()?;
+        Some(tree.values(inode).ok()?.edit(change))
     }
 
     fn with_contents<T>(&self, path: &Path, f: impl FnOnce(&mut Contents) -> T) -> Option<T> {

@@ -13,7 +13,7 @@ use super::contents::{Contents, Values};
 use super::machine::{Change, Machine, Shared};
 use super::tree::{Inode, Item};
 
-const DATABASE_FILE: &str = "db";
+pub(super) const DATABASE_FILE: &str = "db";
 
 /// One process's view of the disk. Every call fails once that process has ended.
 #[derive(Clone, Debug)]

@@ -72,7 +72,7 @@ pub use record::tally::{CounterTotals, Tally};
 pub use role::aggregator::AggregatorMut;
 pub use role::gateway::GatewayMut;
 pub use storage::disk::DiskConfig;
-pub use storage::drive::{DataCopy, Restoration, StorageConfig, StoreDamage};
+pub use storage::drive::{DamageLimit, DataCopy, Restoration, StorageConfig, StoreDamage};
 pub(crate) use storage::small_disk::SMALL_DISK;
 pub use storage::small_disk::Squeeze;
 pub use storage::snapshot_store::Step;

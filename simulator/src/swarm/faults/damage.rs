@@ -10,7 +10,7 @@ use crate::World;
 
 /// How long damaged nodes get to recover unaided after the last fault, before the simulator
 /// restores their data.
-pub(crate) const UNAIDED_RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
+pub const UNAIDED_RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Injects bit rot, either now on node `id`, or when nodes next restart or receive a snapshot.
 /// Returns `None` if there was nothing to damage.
@@ -53,7 +53,7 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 ///
 /// Nodes in `affected` have lasting faults and don't count as sources, although a majority may need
 /// one of them.
-pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
+pub fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     let mut stuck_nodes = world.running();
     stuck_nodes
         .retain(|id| world.leader().is_none() && has_unrecoverable_damage(world, *id, affected));

@@ -15,4 +15,5 @@ mod stragglers;
 mod tails;
 mod traps;
 
+pub use damage::{UNAIDED_RECOVERY_TIMEOUT, return_lost_data};
 pub use forger::Forger;

@@ -55,6 +55,7 @@ pub const STATES: &[(&str, &str)] = &[
         "starts_with_stale_store",
     ),
     ("stores that have lost their vote", "stores_broken"),
+    ("files damaged before a start", "disks_damaged"),
     ("old or damaged data set aside", "stale_stores_set_aside"),
     (
         "restarts for damage that a node needed",

@@ -8,7 +8,7 @@ use super::hosts::Nodes;
 use crate::addresses::{addresses, first_incarnation};
 use crate::event::{DiskFault, EventKind};
 use crate::world::context::Context;
-use crate::world::storage::drive::{DataCopy, Restoration, StoreDamage};
+use crate::world::storage::drive::{DamageLimit, DataCopy, Restoration, StoreDamage};
 
 /// Breaks, replaces or restores a node's disk, telling the checkers what the node may have
 /// forgotten.
@@ -57,6 +57,20 @@ impl<'a> DiskMut<'a> {
     pub fn break_store(&mut self, damage: StoreDamage) {
         self.cx.tally.count("stores_broken");
         self.nodes[self.id].volume_mut().break_store(damage);
+    }
+
+    /// Does random damage to a stopped, durable node's files, such as a lost write or a missing
+    /// file. May do nothing if it finds no damage within `limit`.
+    pub fn damage(&mut self, limit: DamageLimit) {
+        match self.nodes[self.id].volume_mut().damage(limit) {
+            Ok(true) => {
+                self.cx.tally.count("disks_damaged");
+                self.cx
+                    .record(EventKind::Start(self.id, "has its files damaged"));
+            }
+            Ok(false) => {}
+            Err(violation) => self.cx.record_verdict(Err(violation)),
+        }
     }
 
     /// Rolls a stopped, durable node's data back to `copy`, so it forgets any later votes and

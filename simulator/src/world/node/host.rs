@@ -81,6 +81,7 @@ pub struct Host {
     timer: Timer,
     volume: Volume,
     was_rolled_back: bool,
+    has_refused_disk: bool,
     skipped_time: Duration,
     settings: HostSettings,
     /// Outputs left before a planned crash.
@@ -145,6 +146,7 @@ impl Host {
             timer: Timer::default(),
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             was_rolled_back: false,
+            has_refused_disk: false,
             skipped_time: Duration::ZERO,
             settings: HostSettings {
                 may_halt: world.may_halt,
@@ -195,6 +197,15 @@ impl Host {
     pub fn has_lost_state(&self) -> bool {
         // A router's workers make no promises, so they have nothing to lose.
         self.has_lost_state && !self.is_router_worker
+    }
+
+    /// Whether a start has refused the data on the current disk, and left it to the operator.
+    pub fn has_refused_disk(&self) -> bool {
+        self.has_refused_disk
+    }
+
+    pub(super) fn record_refused_disk(&mut self) {
+        self.has_refused_disk = true;
     }
 
     /// The latest member to run here.
@@ -461,6 +472,7 @@ impl Host {
         self.volume.replace(world, self.process_count);
         self.startup_files = StartupFiles::default();
         self.has_lost_state = true;
+        self.has_refused_disk = false;
     }
 
     pub(super) fn roll_back(&mut self, copy: DataCopy) {
@@ -472,6 +484,7 @@ impl Host {
         self.volume.roll_back(copy);
         self.startup_files.write(Write::RemoveMark);
         self.was_rolled_back = true;
+        self.has_refused_disk = false;
     }
 
     /// Starts the node's process from its stored data, building the node, its applier and their

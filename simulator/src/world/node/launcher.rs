@@ -198,7 +198,11 @@ impl<'a> Launcher<'a> {
                 self.cx.tally.count("builds_refused");
                 "cannot start with its build"
             }
-            Err(Refusal::Unreadable | Refusal::Alone { .. } | Refusal::Stopped) => "cannot start",
+            Err(Refusal::Unreadable | Refusal::Alone { .. }) => {
+                host.record_refused_disk();
+                "cannot start"
+            }
+            Err(Refusal::Stopped) => "cannot start",
         };
 
         self.cx.record(EventKind::Start(self.id, failure));

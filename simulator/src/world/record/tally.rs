@@ -33,12 +33,13 @@ const ARCHIVE_COUNTERS: [&str; 7] = [
     "archive_hashes_matched",
 ];
 
-const START_COUNTERS: [&str; 6] = [
+const START_COUNTERS: [&str; 7] = [
     "launches_crashed",
     "starts_with_stale_store",
     "stale_stores_set_aside",
     "clusters_founded",
     "stores_broken",
+    "disks_damaged",
     "restarts_for_damage",
 ];
 

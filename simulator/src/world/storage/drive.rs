@@ -8,33 +8,31 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hovercraft_core::file_system::{Access, Kind};
-use hovercraft_core::log::LogRecord;
-use hovercraft_core::log::entry::Entry;
-use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
-use hovercraft_core::storage::{
-    Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored, Wal as _,
-};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo};
+use hovercraft_core::storage::{Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored};
 use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
 use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
 use hovercraft_storage::directory::{MANIFEST, SNAPSHOTS};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
-use hovercraft_storage::snapshot_store::{FileSnapshotStore, SNAPSHOT_SUFFIX, file_name};
+use hovercraft_storage::snapshot_store::{FileSnapshotStore, SNAPSHOT_SUFFIX};
 use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, space, tables};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
+use super::damage::damage_received;
+use super::data_dir::{self, DATA_DIR, TRAILER_LEN, scrub};
 use super::small_disk::{SMALL_DISK, SmallDisk, Squeeze};
+use super::trial::{Cost, KnownEnd, Trial, batch_after};
 use crate::checkers::durable::ExpectedStore;
 use crate::engine::{ReadFault, table_files};
 use crate::event::DiskFault;
+use crate::streams::stream;
 
-const DATA_DIR: &str = "/data";
 /// Roughly how many file changes a first start makes, which bounds when a crash is injected.
 const START_CHANGES_MAX: u32 = 24;
 /// Exclusive bound on the file changes in a group commit that opens a new WAL segment.
@@ -45,16 +43,13 @@ const RESTORE_CHANGES_MAX: u32 = 30;
 /// often.
 const AUDITED_PER_SYNC: u64 = 1 << 10;
 
-/// A snapshot file's trailer: its identity and a checksum.
-const TRAILER_LEN: u64 = SnapshotInfo::LEN as u64 + 8;
-/// File offsets that lie in a snapshot's first chunk, however small it is.
-const FIRST_CHUNK: std::ops::Range<u64> = 40..48;
-
 /// Average number of group commits between the OS's write-backs, with durability `os`.
 const WRITE_BACK_INTERVAL: u32 = 128;
 
 /// How often to retry a random fault until it has the intended effect.
 const ATTEMPTS: u32 = 4;
+/// Likewise for damage of any kind, which more often has another effect.
+const DAMAGE_ATTEMPTS: u32 = 12;
 
 /// Storage settings for durable nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,6 +86,8 @@ pub struct DataCopy {
     acknowledged: ExpectedStore,
     /// Whether the WAL may have lost records before its end.
     is_damaged: bool,
+    /// Whether snapshot files may have damage that can't be undone.
+    has_damaged_snapshots: bool,
     /// Whether the store fails to load.
     is_broken: bool,
 }
@@ -136,6 +133,15 @@ pub enum StoreDamage {
     Files,
 }
 
+/// The most that [damage](crate::world::DiskMut::damage) may cost a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DamageLimit {
+    /// Log entries, which the simulator can restore if no member has them.
+    Entries,
+    /// Its whole store, so the other members must be a quorum without it.
+    Store,
+}
+
 #[derive(Debug)]
 pub(super) struct Drive {
     disk: SimulatedDisk,
@@ -148,11 +154,17 @@ pub(super) struct Drive {
     damaged_files: Vec<PathBuf>,
     /// Whether there has ever been a bit flip, a read failure, or a rollback to a damaged copy.
     was_damaged: bool,
+    has_damaged_snapshots: bool,
     is_broken: bool,
+    /// The last batch that the manifest is known to vouch for.
+    end_in_manifest: u64,
+    /// An earlier state of the disk, as the source of lost writes and older files.
+    earlier: Option<SimulatedDisk>,
     next_start: NextStart,
     rng: SmallRng,
     audit_rng: SmallRng,
     loss_rng: SmallRng,
+    damage_rng: SmallRng,
     syncs_until_audit: u64,
     small_disk: SmallDisk,
 }
@@ -169,10 +181,14 @@ impl Drive {
             read_fault: ReadFault::default(),
             damaged_files: Vec::new(),
             was_damaged: false,
+            has_damaged_snapshots: false,
             is_broken: false,
+            end_in_manifest: 0,
+            earlier: None,
             next_start: NextStart::Unchanged,
             audit_rng: SmallRng::from_rng(&mut rng),
             loss_rng: SmallRng::seed_from_u64(!seed),
+            damage_rng: stream(seed, "damage", 0),
             rng,
             syncs_until_audit: 0,
             small_disk: SmallDisk::default(),
@@ -204,6 +220,7 @@ impl Drive {
             disk: self.undamaged_copy(0),
             acknowledged: self.acknowledged.clone(),
             is_damaged: false,
+            has_damaged_snapshots: self.has_damaged_snapshots,
             is_broken: false,
         }
     }
@@ -230,6 +247,7 @@ impl Drive {
             .is_ok_and(|(stored, _)| stored.may_have_lost_writes);
         if is_stale {
             self.acknowledged.lose_unsynced();
+            self.forget_past();
         }
         is_stale
     }
@@ -254,7 +272,69 @@ impl Drive {
         None
     }
 
+    /// Tries to produce a copy of a stopped node's disk with random damage within `limit`. Fails
+    /// if a start would mishandle any of the attempts.
+    pub(super) fn damaged_copy(&mut self, limit: DamageLimit) -> Result<Option<DataCopy>, String> {
+        let intact = self.undamaged_copy(0);
+        // Otherwise a power loss during the next start could add to the damage.
+        intact.write_back();
+        let has_marker = false;
+        let trial = self.new_trial(intact, has_marker)?;
+
+        for _ in 0..DAMAGE_ATTEMPTS {
+            let (disk, cost) = trial.run(self.earlier.as_ref(), &mut self.damage_rng)?;
+            let is_within_limit = match cost {
+                Cost::Entries => true,
+                Cost::Files | Cost::Store => limit == DamageLimit::Store,
+                Cost::Unsupported => false,
+            };
+            if is_within_limit {
+                disk.write_back();
+                return Ok(Some(DataCopy {
+                    disk,
+                    acknowledged: self.acknowledged.clone(),
+                    is_damaged: true,
+                    has_damaged_snapshots: self.has_damaged_snapshots || cost == Cost::Files,
+                    is_broken: cost == Cost::Store,
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    fn new_trial(&self, intact: SimulatedDisk, has_marker: bool) -> Result<Trial, String> {
+        let known_end = KnownEnd {
+            in_manifest: self.end_in_manifest,
+            has_marker,
+        };
+        let expected = self.acknowledged.clone();
+        let segment_bytes = self.config.segment_bytes;
+        Trial::new(intact, self.owner, expected, known_end, segment_bytes)
+    }
+
+    /// Call this when the store goes back in time. It then reuses batch numbers, so mixing in files
+    /// from before would be like mixing two copies of it, which nothing can detect.
+    fn forget_past(&mut self) {
+        self.earlier = None;
+        self.end_in_manifest = 0;
+    }
+
+    /// Records that the store was idle, which with syncs puts the WAL's end in the manifest.
+    pub(super) fn note_idle(&mut self) {
+        if self.config.syncs {
+            self.end_in_manifest = self.stored().number;
+        }
+    }
+
+    /// Changes the durability and segment size for the next process.
+    pub(super) fn reconfigure(&mut self, syncs: bool, segment_bytes: u64) {
+        self.config.syncs = syncs;
+        self.config.segment_bytes = segment_bytes;
+    }
+
     pub(super) fn roll_back(&mut self, copy: DataCopy) {
+        self.forget_past();
+        self.has_damaged_snapshots = copy.has_damaged_snapshots;
         self.acknowledged = copy.acknowledged;
         self.change_files(|drive| drive.disk = copy.disk.copy(drive.rng.random()));
         self.was_damaged |= copy.is_damaged || !self.lost_records().is_empty();
@@ -424,13 +504,8 @@ impl Drive {
         true
     }
 
-    pub(super) fn flip_received(&mut self) {
-        let choice = self.rng.random();
-        self.flip_bit(
-            Path::new(DATA_DIR).join(SNAPSHOTS).join("receiving.part"),
-            FIRST_CHUNK,
-            choice,
-        );
+    pub(super) fn damage_received(&mut self, info: &SnapshotInfo) {
+        damage_received(&self.disk, info, &mut self.damage_rng);
     }
 
     pub(super) fn fail_next_lookup(&mut self) {
@@ -721,6 +796,7 @@ impl Drive {
         let verdict = self
             .acknowledged
             .check_loaded(stored, wal, self.was_damaged);
+        self.end_in_manifest = stored.number;
         if !self.config.syncs {
             self.acknowledged.mark_written_back();
         }
@@ -784,8 +860,7 @@ impl Drive {
     }
 
     /// Checks that the durable batches, `snapshots` and `checkpoint` would survive a power loss
-    /// (or, with durability `os`, a process exit), and that a scrub would catch a bit flip in the
-    /// newest snapshot.
+    /// (or, with durability `os`, a process exit).
     pub(super) fn audit(
         &mut self,
         snapshots: &[SnapshotInfo],
@@ -793,18 +868,13 @@ impl Drive {
     ) -> Result<(), String> {
         let copy = self.copy_for_audit();
         self.cut_power_of(&copy);
-        let choice: u64 = self.audit_rng.random();
         self.check_survivors(&copy, snapshots, checkpoint)
             .map_err(|what| format!("if it crashes now, {what}"))?;
         if !self.config.syncs {
             self.audit_unsynced(&copy, snapshots, checkpoint)
                 .map_err(|what| format!("if it loses power now, {what}"))?;
         }
-
-        match snapshots.last() {
-            Some(newest) => self.audit_scrub(&copy, newest, choice),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// Checks that a power loss with durability `os` is noticed, and leaves a complete earlier
@@ -858,41 +928,10 @@ impl Drive {
         if let Some(info) = &checkpoint {
             self.check_checkpoint(copy, info)?;
         }
-        for info in snapshots {
-            scrub(copy, info)?;
-        }
-        Ok(())
-    }
-
-    /// Flips a bit in a snapshot on `copy`, sometimes in its trailer, and checks that a scrub
-    /// detects it.
-    fn audit_scrub(
-        &mut self,
-        copy: &SimulatedDisk,
-        info: &SnapshotInfo,
-        choice: u64,
-    ) -> Result<(), String> {
-        let path = snapshot_path(info);
-        let Ok(len) = copy
-            .files()
-            .open(&path, Access::Read)
-            .and_then(|file| file.size())
-        else {
-            return Ok(());
-        };
-
-        let at = if self.audit_rng.random_ratio(1, 4) {
-            len.saturating_sub(1 + choice % TRAILER_LEN)
-        } else {
-            choice % info.len
-        };
-        let mask = 1 << (choice >> 61);
-        let was_flipped = copy.flip(&path, at, mask);
-        if was_flipped && scrub(copy, info).is_ok() {
-            return Err(format!(
-                "a scrub misses a flipped bit at byte {at} of the snapshot of entry {}",
-                info.index
-            ));
+        if !self.has_damaged_snapshots {
+            for info in snapshots {
+                scrub(copy, info)?;
+            }
         }
         Ok(())
     }
@@ -931,75 +970,23 @@ impl Drive {
         (result, verdict)
     }
 
-    /// On a copy, flips a bit near a WAL record or makes a page unreadable, and checks that this
-    /// can't silently change the term, the vote, the log or that record.
+    /// Checks how a start handles random damage to a copy.
     ///
-    /// Half the time the power fails first. That can destroy the safety marker after the last
-    /// group, which the store then treats as an incomplete write.
-    pub(super) fn audit_damage(&mut self, wal: &DiskWal) -> Result<(), String> {
-        let Stored {
-            number,
-            hard_state,
-            log,
-            ..
-        } = self.stored().clone();
-        let base = log.base().0;
-        let last = log.last();
-        let index: LogIndex = if self.audit_rng.random() {
-            last
-        } else {
-            self.audit_rng.random_range(base..=last)
-        };
-        let Some((path, offsets)) = wal.locate(index) else {
-            return Ok(());
-        };
-
-        // Sometimes extend the range, to hit the entry-less batches that follow.
-        let mut end = offsets.end;
-        if self.audit_rng.random() {
-            end += offsets.end - offsets.start;
-        }
+    /// Sometimes the power fails first. That can destroy the safety marker after the last group,
+    /// which the store then treats as an incomplete write.
+    pub(super) fn audit_damage(&mut self) -> Result<(), String> {
         let copy = self.copy_for_audit();
-        let has_safety_marker = !self.config.syncs || self.audit_rng.random();
-        if !has_safety_marker {
+        let has_marker = !self.config.syncs || self.damage_rng.random_ratio(3, 4);
+        if !has_marker {
             copy.lose_power(Loss::Everything);
         }
-        let at = self.audit_rng.random_range(offsets.start..end);
-        let damage = if index == last && self.audit_rng.random_ratio(1, 4) {
-            copy.make_unreadable(&path, at);
-            "a page becomes unreadable"
-        } else {
-            copy.flip(&path, at, 1 << self.audit_rng.random_range(0..8));
-            "a bit flips"
-        };
+        self.new_trial(copy.clone(), has_marker)?
+            .run(self.earlier.as_ref(), &mut self.damage_rng)?;
 
-        let checked = match self.inspect(&copy) {
-            Ok((stored, _)) if stored.number < number && has_safety_marker => {
-                Err(format!("it drops the safe batch {}", stored.number + 1))
-            }
-            // Without its marker, the last group may be dropped.
-            Ok((stored, _)) if stored.number < number => Ok(()),
-            Ok((stored, _)) if (stored.hard_state, &stored.log) != (hard_state, &log) => {
-                Err(format!(
-                    "it loads {:?} and {:?} in place of {hard_state:?} and {log:?}",
-                    stored.hard_state, stored.log
-                ))
-            }
-            Ok((_, mut wal)) => {
-                let record = wal
-                    .read(index, 0)
-                    .ok()
-                    .and_then(|mut records| records.pop());
-                match record {
-                    // The node recognizes a replaced record by its term.
-                    Some(record) if Some(record.term) != log.term_at(index) => Ok(()),
-                    _ => self.acknowledged.check_read(&mut wal, index, 0).map(drop),
-                }
-            }
-            // Refusing to load is safe.
-            Err(_) => Ok(()),
-        };
-        checked.map_err(|what| format!("if {damage} near the batch of entry {index}, {what}"))
+        if self.earlier.is_none() || self.damage_rng.random() {
+            self.earlier = Some(copy);
+        }
+        Ok(())
     }
 
     /// Checks that bit flips can't silently change the term or vote. The store may refuse to load,
@@ -1151,33 +1138,8 @@ impl Drive {
     }
 
     fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskWal), StorageError> {
-        let found = DiskStorage::inspect(
-            &copy.files(),
-            Path::new(DATA_DIR),
-            self.owner.0,
-            self.owner.1,
-        )?;
-        let (_, stored, wal) =
-            found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
+        let (_, stored, wal) = data_dir::inspect(copy, self.owner)?;
         Ok((stored, wal))
-    }
-}
-
-/// A batch with one entry of up to a page, `ahead` positions past the end of `stored`.
-fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
-    let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
-    let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);
-    let record = LogRecord {
-        term: stored.hard_state.term,
-        entry,
-        body,
-        arrived_at: Instant::ZERO,
-    };
-    Persist {
-        number: stored.number + ahead,
-        first: stored.log.last() + ahead,
-        records: vec![(&record).into()],
-        ..Persist::default()
     }
 }
 
@@ -1202,21 +1164,6 @@ fn flip_vote(
         is_last_intact = !should_flip;
     }
     is_last_intact
-}
-
-fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
-    let mut snapshot_store = FileSnapshotStore::inspect(&disk.files(), &snapshot_path(info))
-        .map_err(|error| error.detail())?;
-    if snapshot_store.list().is_empty() {
-        return Err(format!("the snapshot of entry {} is missing", info.index));
-    }
-    snapshot_store
-        .scrub(info.id, 0, u64::MAX)
-        .map_err(|error| error.detail())
-}
-
-pub(super) fn snapshot_path(info: &SnapshotInfo) -> PathBuf {
-    Path::new(DATA_DIR).join(SNAPSHOTS).join(file_name(info))
 }
 
 #[cfg(test)]

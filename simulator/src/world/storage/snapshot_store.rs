@@ -259,11 +259,11 @@ impl SnapshotStore {
         matches!(self.jobs.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
     }
 
-    pub(super) fn sealed_index(&self) -> Option<LogIndex> {
+    pub(super) fn sealing(&self) -> Option<SnapshotInfo> {
         if !self.is_sealing() {
             return None;
         }
-        self.snapshots.receiving().map(|info| info.index)
+        self.snapshots.receiving()
     }
 
     pub(super) fn is_taking(&self) -> bool {

@@ -16,10 +16,9 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+use super::data_dir::snapshot_path;
 use super::disk::{DiskConfig, DiskThread};
-use super::drive::{
-    DataCopy, Drive, NextStart, OpenFiles, Restoration, StoreDamage, snapshot_path,
-};
+use super::drive::{DamageLimit, DataCopy, Drive, NextStart, OpenFiles, Restoration, StoreDamage};
 use super::small_disk::Squeeze;
 use super::snapshot_store::{SnapshotStore, Step};
 use crate::checkers::{self, Checkers, Violation, persisted};
@@ -231,8 +230,30 @@ impl Volume {
         self.corrupt_after_start = Some(choice);
     }
 
-    pub(crate) fn corrupt_next_received(&mut self) {
+    /// Damages the next snapshot that the node receives, just before it's verified.
+    pub fn corrupt_next_received(&mut self) {
         self.should_corrupt_at_seal = true;
+    }
+
+    /// Returns whether a durable node's files were damaged.
+    pub(crate) fn damage(&mut self, limit: DamageLimit) -> Result<bool, Violation> {
+        assert!(self.thread.is_none(), "the node must be stopped");
+        let Some(drive) = &mut self.drive else {
+            return Ok(false);
+        };
+        let node = self.node;
+        let copy = drive
+            .damaged_copy(limit)
+            .map_err(|what| Violation::NotDurable { node, what })?;
+        Ok(copy.map(|copy| drive.roll_back(copy)).is_some())
+    }
+
+    /// Changes the durability and segment size of a node whose store was
+    /// [closed](Self::close_at_next_kill).
+    pub fn reconfigure(&mut self, syncs: bool, segment_bytes: u64) {
+        if let Some(drive) = &mut self.drive {
+            drive.reconfigure(syncs, segment_bytes);
+        }
     }
 
     pub(crate) fn break_store(&mut self, damage: StoreDamage) {
@@ -379,7 +400,7 @@ impl Volume {
     }
 
     pub(crate) fn sealing_index(&self) -> Option<LogIndex> {
-        self.snapshot_store.sealed_index()
+        self.snapshot_store.sealing().map(|info| info.index)
     }
 
     /// Returns whether the fault changed.
@@ -677,8 +698,9 @@ impl Volume {
         }
 
         drive.disk().run_background();
+        drive.note_idle();
         if self.is_audited && self.rng.random_ratio(1, 16) {
-            let verdict = drive.audit_damage(thread.wal());
+            let verdict = drive.audit_damage();
             self.record_audit(verdict);
         }
         Ok(())
@@ -696,8 +718,10 @@ impl Volume {
 
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {
-                if is_sealing && std::mem::take(&mut self.should_corrupt_at_seal) {
-                    drive.flip_received();
+                if let Some(info) = snapshot_store.sealing()
+                    && std::mem::take(&mut self.should_corrupt_at_seal)
+                {
+                    drive.damage_received(&info);
                 }
                 let should_crash = (is_taking && self.trap == Some(DiskTrap::CrashAtTake))
                     || (is_sealing && std::mem::take(&mut self.crashes_at_install));
@@ -737,11 +761,8 @@ impl Volume {
             &self.snapshot_store.files(),
             self.snapshot_store.newest_in_store(),
         );
-        if verdict.is_ok()
-            && self.counters.audits % 3 == 2
-            && let Some(thread) = &mut self.thread
-        {
-            verdict = drive.audit_damage(thread.wal());
+        if verdict.is_ok() && self.counters.audits % 3 == 2 {
+            verdict = drive.audit_damage();
         }
         if verdict.is_ok() && self.counters.audits % 16 == 7 {
             verdict = drive

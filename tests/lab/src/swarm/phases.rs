@@ -55,6 +55,11 @@ const FEATURES: &[Feature] = &[
             starts.loses_votes = false;
         }
     }),
+    ("damaged-files", |phases| {
+        if let Some(starts) = &mut phases.starts {
+            starts.damages_files = false;
+        }
+    }),
     ("wiped-disks", |phases| {
         if let Some(starts) = &mut phases.starts {
             starts.wipes = false;

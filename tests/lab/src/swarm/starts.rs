@@ -11,15 +11,19 @@
 //! new.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_admin::operator::{ConfiguredNode, InitError};
+use hovercraft_core::admin::{AdminCommand, AdminMessage};
 use hovercraft_core::message::Message;
 use hovercraft_core::{MemberId, Mode, Node, NodeId};
+use r2p2::Address;
 use r2p2::client::{Class, Outcome, Ticket};
+use r2p2::wire::Packet;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -29,18 +33,21 @@ use simulator::flight::{Party, message};
 use simulator::recording::RecordingConfig;
 use simulator::registers::{Request, decode_reply};
 use simulator::streams::stream;
+use simulator::swarm::faults::{UNAIDED_RECOVERY_TIMEOUT, return_lost_data};
 use simulator::swarm::operators::membership::latest_witnessed_batch;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
-use simulator::world::{Launch, Loss, StoreDamage, request_address};
+use simulator::world::{DamageLimit, Launch, Loss, StoreDamage, request_address};
 use simulator::{Flight, NetworkConfig, Registers, World, WorldConfig};
 
 /// Fraction of runs that include this phase.
 const SHARE: f64 = 0.3;
-/// Episodes after the initial start, not counting those for lost votes and power losses.
+/// Episodes after the initial start, not counting those for lost votes, power losses and
+/// damaged files.
 const EPISODES: u32 = 3;
 const POWER_EPISODES: u32 = 3;
+const DAMAGE_EPISODES: u32 = 4;
 /// Time limit for becoming healthy after a burst of faults.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a majority must be lost before the operator acts.
@@ -67,6 +74,8 @@ pub struct Starts {
     /// Whether the durability is `os`, and extra episodes cut the power of any machines. Requires
     /// disks.
     pub loses_power: bool,
+    /// Whether extra episodes damage the files of stopped nodes. Requires disks.
+    pub damages_files: bool,
     /// See [`Launch::crashes`].
     pub crashes: f64,
     /// Fraction of datagrams lost during the faults.
@@ -96,6 +105,7 @@ impl Starts {
             wipes: is_durable,
             loses_votes: is_durable && nodes == 3,
             loses_power: is_durable && draw.chance("starts lose power", 0.4),
+            damages_files: is_durable,
             crashes: *draw.pick("crashing starts", &[0.0, 0.1, 0.25]),
             loss: draw.share("loss of starts", 0.1),
         })
@@ -148,6 +158,7 @@ impl Starts {
             launches,
             rollback: None,
             stale: BTreeSet::new(),
+            init_datagrams: Rc::default(),
             pending: Vec::new(),
             value: None,
         };
@@ -169,13 +180,15 @@ impl fmt::Display for Starts {
             wipes,
             loses_votes,
             loses_power,
+            damages_files,
             crashes,
             loss,
         } = self;
         write!(
             f,
             "{nodes} nodes and {spares} spares, disks {is_durable}, wiped disks {wipes}, lost \
-             votes {loses_votes}, power losses {loses_power}, crashes {:.0}%, loss {:.1}%",
+             votes {loses_votes}, power losses {loses_power}, damaged files {damages_files}, \
+             crashes {:.0}%, loss {:.1}%",
             crashes * 100.0,
             loss * 100.0
         )
@@ -191,6 +204,8 @@ struct Phase<'a> {
     rollback: Option<Rollback>,
     /// Members that a power loss has made stale.
     stale: BTreeSet<MemberId>,
+    /// The last command that `cluster init` sent to each node.
+    init_datagrams: Rc<RefCell<BTreeMap<Party, Bytes>>>,
     /// Increments in flight.
     pending: Vec<Ticket>,
     /// The register's expected value after all increments. `None` from `cluster init` or
@@ -273,12 +288,19 @@ impl Phase<'_> {
         } else {
             0
         };
-        for episode in 0..=last + power_episodes {
+        let damage_episodes = if options.damages_files {
+            DAMAGE_EPISODES
+        } else {
+            0
+        };
+        for episode in 0..=last + power_episodes + damage_episodes {
             self.world.network_mut().set_config(NetworkConfig {
                 loss: options.loss,
                 ..network
             });
-            if episode > last {
+            if episode > last + power_episodes {
+                self.damage_files();
+            } else if episode > last {
                 self.lose_power();
             } else if episode > EPISODES {
                 self.rng = stream(seed, "lost votes", 0);
@@ -384,10 +406,15 @@ impl Phase<'_> {
     }
 
     fn write(&mut self) {
+        self.write_padded(0);
+    }
+
+    fn write_padded(&mut self, padding: usize) {
         if let Some(value) = &mut self.value {
             *value += 1;
         }
-        let request = Request::Add(0, 1).encode();
+        let mut request = Request::Add(0, 1).encode().to_vec();
+        request.resize(request.len() + padding, 0);
         let ticket = self.world.client_mut(0).submit(Class::Write, request);
         self.pending.push(ticket);
     }
@@ -521,6 +548,141 @@ impl Phase<'_> {
         }
     }
 
+    /// Stops some or all nodes while their logs may differ, and damages their files. Any of them
+    /// may lose entries, and one that the group can spare may lose anything.
+    fn damage_files(&mut self) {
+        // An only member has nobody to repair it from.
+        if self.launches.len() == 1 {
+            if self.world.hosts() > 1 {
+                self.grow();
+            }
+            return;
+        }
+        let Some(members) = self.world.nodes().members().cloned() else {
+            return;
+        };
+        let victim = self.any_node();
+        let can_spare_victim = members.is_quorum(|member| member.node().0 != victim)
+            && self.world.nodes().is_known_to_all(victim);
+
+        self.fill_disks();
+        self.depose_leaders();
+
+        let share = [0.3, 1.0, 1.0][self.rng.random_range(0..3)];
+        let mut stopped: Vec<u16> = self.nodes().collect();
+        stopped.retain(|id| *id == victim || self.rng.random_bool(share));
+        for &id in &stopped {
+            self.stop_and_reconfigure(id);
+            if id == victim && can_spare_victim && self.rng.random_bool(0.7) {
+                self.world.disk_mut(id).damage(DamageLimit::Store);
+            } else if self.rng.random_bool(0.6) {
+                self.world.disk_mut(id).damage(DamageLimit::Entries);
+            }
+            if self.rng.random() {
+                let volume = self.world.host_mut(id).volume_mut();
+                volume.corrupt_next_received();
+            }
+        }
+
+        self.world.network_mut().reconnect();
+        for id in stopped {
+            self.restart(id);
+        }
+        self.world.run_for(self.launches[0].delay_max);
+        self.repeat_init();
+        if self.rng.random_bool(0.3) {
+            self.disturb(false);
+        }
+    }
+
+    /// Adds entries of various sizes, and often the same snapshot on several nodes.
+    fn fill_disks(&mut self) {
+        for _ in 0..self.rng.random_range(1..=6) {
+            let padding = 8 << self.rng.random_range(0..10);
+            self.write_padded(padding);
+            self.world.run_for(Duration::from_millis(3));
+            if self.rng.random_bool(0.2) {
+                for id in self.nodes() {
+                    if self.rng.random_bool(0.8) {
+                        self.world.node_mut(id).take_snapshot();
+                    }
+                }
+            }
+        }
+    }
+
+    /// Cuts off up to two successive leaders from the other nodes, each with an entry that only it
+    /// has. Returns before the logs agree again.
+    fn depose_leaders(&mut self) {
+        let Some(first) = self.world.leader().filter(|_| self.rng.random_bool(0.8)) else {
+            return;
+        };
+        self.write_to_isolated(first);
+        if self.rng.random_bool(0.4) {
+            return;
+        }
+
+        let has_successor = |world: &mut World| {
+            let leader = world.leader().filter(|id| *id != first);
+            let node = leader.and_then(|id| world.node(id));
+            node.is_some_and(|node| node.applied() == node.consensus().log().last())
+        };
+        if !self.world.run_until(PRECONDITION_TIMEOUT, has_successor) || self.rng.random_bool(0.3) {
+            return;
+        }
+
+        let Some(second) = self.world.leader() else {
+            return;
+        };
+        let stored_term =
+            |world: &World, id| Some(world.host(id).volume().stored()?.hard_state.term);
+        let second_term = stored_term(self.world, second);
+        self.world.network_mut().reconnect();
+        self.world.network_mut().isolate(second, &[]);
+        // The first leader is then in a term of which it has no entry yet.
+        self.world.run_until(PRECONDITION_TIMEOUT, |world| {
+            stored_term(world, first) > second_term
+        });
+    }
+
+    fn write_to_isolated(&mut self, leader: u16) {
+        for other in self.nodes().filter(|other| *other != leader) {
+            let mut network = self.world.network_mut();
+            network.block(Party::Node(leader), Party::Node(other));
+            network.block(Party::Node(other), Party::Node(leader));
+        }
+        self.write();
+        self.world.run_for(Duration::from_millis(3));
+    }
+
+    /// Kills a node, or stops it cleanly and gives it another durability and segment size.
+    fn stop_and_reconfigure(&mut self, id: u16) {
+        let is_clean = self.world.node(id).is_some() && self.rng.random();
+        if is_clean {
+            self.world.host_mut(id).volume_mut().close_at_next_kill();
+        }
+        self.world.node_mut(id).kill();
+        if is_clean {
+            let segment_bytes = 1 << self.rng.random_range(10..16);
+            let volume = self.world.host_mut(id).volume_mut();
+            volume.reconfigure(self.rng.random_bool(0.7), segment_bytes);
+        }
+    }
+
+    /// Delivers late copies of the last `cluster init` to the nodes that wait to be added.
+    fn repeat_init(&mut self) {
+        let from = Address::new([10, 9, 8, 8], 888);
+        for id in self.nodes() {
+            let datagram = self.init_datagrams.borrow().get(&Party::Node(id)).cloned();
+            if let Some(datagram) = datagram
+                && self.world.host(id).is_starting()
+            {
+                let mut network = self.world.network_mut();
+                network.send_raw(from, request_address(id), datagram);
+            }
+        }
+    }
+
     /// Rolls a random node back to an earlier copy of its data, after all other members have seen a
     /// later state.
     fn roll_back(&mut self, copy_while: CopyWhile) {
@@ -581,12 +743,21 @@ impl Phase<'_> {
         self.world.network_mut().reconnect();
         let deadline = self.world.now() + REPAIR_TIMEOUT;
         let mut alive_at = self.world.now();
+        let mut restore_data_at = self.world.now() + UNAIDED_RECOVERY_TIMEOUT;
         while let Err(what) = self.check_health() {
             if self.world.now() >= deadline || self.world.observer().violation().is_some() {
                 return Err(what);
             }
 
+            if self.world.now() >= restore_data_at {
+                restore_data_at = self.world.now() + UNAIDED_RECOVERY_TIMEOUT;
+                return_lost_data(self.world, &BTreeSet::new());
+            }
             for id in self.nodes() {
+                if self.world.host(id).has_refused_disk() {
+                    self.world.node_mut(id).kill();
+                    self.world.disk_mut(id).replace();
+                }
                 if !self.world.host(id).is_starting() && self.world.node(id).is_none() {
                     self.restart(id);
                 }
@@ -623,6 +794,8 @@ impl Phase<'_> {
         };
         self.nodes()
             .filter_map(|id| self.world.node(id))
+            // A node under repair has only the membership from before the damage.
+            .filter(|node| node.damaged_at().is_none())
             .map(|node| node.membership().is_quorum(is_intact))
             .collect()
     }
@@ -648,6 +821,14 @@ impl Phase<'_> {
             joins: !first.contains(&id),
         };
         let nodes: Vec<_> = self.nodes().map(node).collect();
+        let datagrams = Rc::clone(&self.init_datagrams);
+        self.world.network_mut().lose_when(move |flight| {
+            if is_init(flight) {
+                let mut datagrams = datagrams.borrow_mut();
+                datagrams.insert(flight.to, flight.packet.clone());
+            }
+            false
+        });
         let mut terminal = Terminal::<Result<(), InitError>>::new(Purpose::Members);
         terminal.start(self.world, "init", None, async move |operator| {
             operator
@@ -837,6 +1018,16 @@ fn is_member(world: &World, id: u16) -> bool {
         .zip(world.nodes().members())
         .is_some_and(|(node, members)| {
             members.get(node.me()).is_some() && node.stale_store().is_none()
+        })
+}
+
+fn is_init(flight: &Flight<'_>) -> bool {
+    flight.what == "request"
+        && Packet::new_checked(&flight.packet[..]).is_ok_and(|packet| {
+            matches!(
+                AdminMessage::decode(packet.payload()),
+                Ok(AdminMessage::Command(AdminCommand::Init(_), _))
+            )
         })
 }
 

@@ -1,0 +1,325 @@
+//! Starts a node's storage on a [damaged](super::damage) copy of its disk, and judges the result.
+//!
+//! The store may refuse to load, if it names the right cause. Otherwise it must have the same term,
+//! vote and log as before, and return no record or snapshot that differs from what was written.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use bytes::Bytes;
+use hovercraft_core::log::LogRecord;
+use hovercraft_core::log::entry::Entry;
+use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
+use hovercraft_core::storage::{Identity, Persist, Storage as _, StorageError, Stored};
+use hovercraft_core::table::{Store, load_newest};
+use hovercraft_core::{GroupId, NodeId};
+use hovercraft_simulated_disk::SimulatedDisk;
+use hovercraft_storage::group_commit::commit;
+use hovercraft_storage::snapshot_store::FileSnapshotStore;
+use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, space};
+use r2p2::Instant;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::damage::{Damage, Damager, Effect};
+use super::data_dir::{DATA_DIR, inspect, scrub, snapshot_dir, snapshot_path};
+use super::small_disk::SMALL_DISK;
+use crate::checkers::durable::ExpectedStore;
+use crate::engine::{ReadFault, table_files};
+
+/// What a store knows about the end of its WAL, and therefore must not drop as a torn write.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KnownEnd {
+    /// The last batch that the manifest vouches for.
+    pub(super) in_manifest: u64,
+    /// Whether the safety marker is certain to be on the disk.
+    pub(super) has_marker: bool,
+}
+
+/// What damage costs a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Cost {
+    /// The store doesn't load.
+    Store,
+    /// Only entries, which the node knows that it must fetch.
+    Entries,
+    /// Snapshots or entries, or nothing that the node needs.
+    Files,
+    /// A running node would be outside the fault model or the simulator's: the store looks like an
+    /// old copy, has forgotten its peers, or sits on a sector that never heals.
+    Unsupported,
+}
+
+/// An intact disk, and what a start must find on it.
+pub(super) struct Trial {
+    intact: SimulatedDisk,
+    owner: (GroupId, NodeId),
+    identity: Identity,
+    stored: Stored,
+    wal: DiskWal,
+    expected: ExpectedStore,
+    known_end: KnownEnd,
+    segment_bytes: u64,
+}
+
+impl Trial {
+    pub(super) fn new(
+        intact: SimulatedDisk,
+        owner: (GroupId, NodeId),
+        mut expected: ExpectedStore,
+        known_end: KnownEnd,
+        segment_bytes: u64,
+    ) -> Result<Self, String> {
+        let (identity, stored, wal) = inspect(&intact, owner).map_err(|error| error.detail())?;
+        expected.crashed_after(&stored);
+        Ok(Self {
+            intact,
+            owner,
+            identity,
+            stored,
+            wal,
+            expected,
+            known_end,
+            segment_bytes,
+        })
+    }
+
+    /// Returns a randomly damaged copy of the disk, or describes how a start mishandles it.
+    /// `earlier` is an earlier state of the same disk.
+    pub(super) fn run(
+        &self,
+        earlier: Option<&SimulatedDisk>,
+        rng: &mut SmallRng,
+    ) -> Result<(SimulatedDisk, Cost), String> {
+        let damaged = self.intact.copy(rng.random());
+        let damager = Damager::new(&self.identity, &self.stored, &self.wal, earlier);
+        let damage = damager.damage(&damaged, rng);
+
+        let cost = self.start(&damaged, &damage, rng).map_err(|what| {
+            let damage: Vec<String> = damage.iter().map(Damage::to_string).collect();
+            format!("if it starts with {}, {what}", damage.join(" and "))
+        })?;
+        Ok((damaged, cost))
+    }
+
+    /// Starts with either durability, stores a batch, crashes, and loads the store again.
+    fn start(
+        &self,
+        damaged: &SimulatedDisk,
+        damage: &[Damage],
+        rng: &mut SmallRng,
+    ) -> Result<Cost, String> {
+        let disk = damaged.copy(rng.random());
+        let safety = if rng.random() {
+            Safety::Synced
+        } else {
+            Safety::Written
+        };
+        let config = StoreConfig::new(disk.files(), safety, rng.random())
+            .with_segment_bytes(self.segment_bytes);
+        let (group, node) = self.owner;
+        let (mut store, stored) =
+            match DiskStorage::find(Path::new(DATA_DIR), group, node, &config).1 {
+                Ok(Some(found)) => found,
+                Ok(None) => return Err("it takes its directory for an empty one".to_owned()),
+                Err(error) => return check_refusal(&error, damage).map(|()| Cost::Store),
+            };
+
+        if self.looks_like_old_copy(damaged, damage, &stored) {
+            return Ok(Cost::Unsupported);
+        }
+        let mut expected = self.expected.clone();
+        expected.check_loaded(&stored, &mut store.wal(), true)?;
+        let lost = expected.lost().clone();
+
+        let freed = self
+            .load_state(&disk, damage, &mut store, stored.clone(), rng)
+            .map_err(|error| error.detail())?;
+        expected.record_written(Vec::from_iter(freed));
+        expected.mark_synced();
+        if damage.iter().any(|one| one.effect() == Effect::BadSector) {
+            return Ok(Cost::Unsupported);
+        }
+
+        if stored.hard_state.term > 0 {
+            let batches = vec![batch_after(&stored, 1, rng)];
+            commit(&mut store, &batches)
+                .and_then(|()| store.mark_safe())
+                .map_err(|error| error.detail())?;
+            expected.record_written(batches);
+            expected.mark_synced();
+        }
+        disk.end_process();
+        let after_restart = |what: String| format!("and then once more, {what}");
+        let (_, reloaded, mut wal) =
+            inspect(&disk, self.owner).map_err(|error| after_restart(error.detail()))?;
+        expected
+            .check_loaded(&reloaded, &mut wal, true)
+            .map_err(after_restart)?;
+        if let Some(index) = expected.lost().difference(&lost).next() {
+            return Err(after_restart(format!("it has also lost entry {index}")));
+        }
+
+        Ok(if stored.peers.is_empty() {
+            Cost::Unsupported
+        } else if !lost.is_empty() && damage.iter().all(Damage::is_in_segment) {
+            Cost::Entries
+        } else {
+            Cost::Files
+        })
+    }
+
+    /// Whether the store has gone back in time because the damage took its last batches along with
+    /// all evidence of them. Only the other members can
+    /// detect that (docs/internals/protocol/restart.md#stale-stores).
+    fn looks_like_old_copy(
+        &self,
+        damaged: &SimulatedDisk,
+        damage: &[Damage],
+        loaded: &Stored,
+    ) -> bool {
+        let has_old_manifest = damage
+            .iter()
+            .any(|one| one.is_in_manifest() && one.effect() == Effect::OlderFile);
+        // The old manifest may name a kernel that has since stopped.
+        if has_old_manifest && loaded.may_have_lost_writes != self.stored.may_have_lost_writes {
+            return true;
+        }
+
+        // A compaction at startup has no batch number of its own.
+        let is_shorter =
+            loaded.number < self.stored.number || loaded.log.base() < self.stored.log.base();
+        if !is_shorter {
+            return false;
+        }
+        if has_old_manifest {
+            // On its own, it can't hide the later batches.
+            return damage.len() > 1;
+        }
+        loaded.number >= self.known_end.in_manifest && self.has_lost_end(damaged)
+    }
+
+    /// Whether the last segment is damaged, and nothing after its last batch vouches for that.
+    fn has_lost_end(&self, damaged: &SimulatedDisk) -> bool {
+        let Some((path, marker)) = self.wal.locate_vote(self.stored.hard_state).pop() else {
+            return false;
+        };
+        let end = marker.start as usize;
+        let before = self.intact.read(&path).unwrap_or_default();
+        let after = damaged.read(&path).unwrap_or_default();
+        before.get(..end) != after.get(..end)
+            && (!self.known_end.has_marker || before.get(end..) != after.get(end..))
+    }
+
+    /// Loads the newest snapshot or checkpoint, sometimes on a disk that is almost full. Returns
+    /// the batch that freed space, if any.
+    fn load_state(
+        &self,
+        disk: &SimulatedDisk,
+        damage: &[Damage],
+        store: &mut DiskStorage,
+        mut stored: Stored,
+        rng: &mut SmallRng,
+    ) -> Result<Option<Persist>, StorageError> {
+        let files = disk.files();
+        let mut snapshots = FileSnapshotStore::open(&files, &snapshot_dir())?;
+        let engine_files = table_files(&files, &snapshot_dir(), &ReadFault::default());
+        let tables = Store::open(engine_files, self.identity.boot_id)?;
+        load_newest(&mut snapshots, &tables, &mut stored)?;
+
+        for info in snapshots.list() {
+            let path = snapshot_path(&info);
+            let is_changed = disk.read(&path) != self.intact.read(&path);
+            if is_changed && scrub(&self.intact, &info).is_ok() {
+                let is_loaded = stored.snapshot.as_ref().map(|(info, _)| *info) == Some(info);
+                check_detected(&mut snapshots, &info, is_loaded, damage).map_err(|what| {
+                    StorageError::Damaged(format!("{what} snapshot of entry {}", info.index))
+                })?;
+            }
+        }
+
+        if !rng.random_ratio(1, 3) || damage.iter().any(|one| one.effect() == Effect::BadSector) {
+            return Ok(None);
+        }
+        let used: u64 = disk.sizes(|_| true).iter().sum();
+        disk.set_size(SMALL_DISK.size, used + SMALL_DISK.reserve() - 1);
+        let end_before = (stored.log.last(), stored.log.last_term());
+        let batch = space::free_at_start(store, &mut snapshots, &tables, &mut stored)?;
+        if (stored.log.last(), stored.log.last_term()) != end_before {
+            let what = "freeing space changes the end of its log";
+            return Err(StorageError::Damaged(what.to_owned()));
+        }
+        Ok(batch)
+    }
+}
+
+/// Checks that a refusal names the real cause, because the advice to the operator depends on it.
+fn check_refusal(error: &StorageError, damage: &[Damage]) -> Result<(), String> {
+    let manifest = damage.iter().find(|one| one.is_in_manifest());
+    let manifest_effect = manifest.map(Damage::effect);
+    let is_right = match error {
+        StorageError::Foreign { .. } => manifest_effect == Some(Effect::ForeignFile),
+        // The node would set "damaged" data aside, although it's another node's.
+        _ if manifest_effect == Some(Effect::ForeignFile) => false,
+        StorageError::Damaged(_) => true,
+        StorageError::Io(_) => damage.iter().any(|one| one.effect() == Effect::BadSector),
+        StorageError::NotAStore(_) => {
+            matches!(manifest_effect, Some(Effect::Missing | Effect::Truncated))
+        }
+        _ => false,
+    };
+    if is_right {
+        Ok(())
+    } else {
+        Err(format!("it refuses with the wrong advice: {error}"))
+    }
+}
+
+/// Checks that no way of reading a snapshot misses the damage to its file.
+fn check_detected(
+    snapshots: &mut FileSnapshotStore,
+    info: &SnapshotInfo,
+    is_loaded: bool,
+    damage: &[Damage],
+) -> Result<(), &'static str> {
+    if is_loaded {
+        return Err("it starts from the damaged");
+    }
+    if let Ok(Some(mut opened)) = snapshots.open(info.id)
+        && opened.state.read_to_end(&mut Vec::new()).is_ok()
+    {
+        return Err("it reads the damaged");
+    }
+
+    // A scrub verifies one chunk at a time, so it accepts the intact chunks of another snapshot.
+    let path = snapshot_path(info);
+    let may_have_other_chunks = damage.iter().any(|one| {
+        one.path() == path
+            && matches!(
+                one.effect(),
+                Effect::MisdirectedWrite | Effect::RepeatedWrite
+            )
+    });
+    if !may_have_other_chunks && snapshots.scrub(info.id, 0, u64::MAX).is_ok() {
+        return Err("a scrub misses the damage to the");
+    }
+    Ok(())
+}
+
+/// A batch with one entry of up to a page, `ahead` positions past the end of `stored`.
+pub(super) fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
+    let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
+    let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);
+    let record = LogRecord {
+        term: stored.hard_state.term,
+        entry,
+        body,
+        arrived_at: Instant::ZERO,
+    };
+    Persist {
+        number: stored.number + ahead,
+        first: stored.log.last() + ahead,
+        records: vec![(&record).into()],
+        ..Persist::default()
+    }
+}
