@@ -5,11 +5,12 @@
 
 use std::io::Read as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::entry::Entry;
-use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
+use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::{Identity, Persist, Storage as _, StorageError, Stored};
 use hovercraft_core::table::{Store, load_newest};
 use hovercraft_core::{GroupId, NodeId};
@@ -102,7 +103,8 @@ impl Trial {
         Ok((damaged, cost))
     }
 
-    /// Starts with either durability, stores a batch, crashes, and loads the store again.
+    /// Starts with either durability, and sometimes with little disk space. Then stores a batch,
+    /// crashes, and loads the store again.
     fn start(
         &self,
         damaged: &SimulatedDisk,
@@ -118,7 +120,7 @@ impl Trial {
         let config = StoreConfig::new(disk.files(), safety, rng.random())
             .with_segment_bytes(self.segment_bytes);
         let (group, node) = self.owner;
-        let (mut store, stored) =
+        let (mut store, mut stored) =
             match DiskStorage::find(Path::new(DATA_DIR), group, node, &config).1 {
                 Ok(Some(found)) => found,
                 Ok(None) => return Err("it takes its directory for an empty one".to_owned()),
@@ -132,13 +134,24 @@ impl Trial {
         expected.check_loaded(&stored, &mut store.wal(), true)?;
         let lost = expected.lost().clone();
 
-        let freed = self
-            .load_state(&disk, damage, &mut store, stored.clone(), rng)
-            .map_err(|error| error.detail())?;
-        expected.record_written(Vec::from_iter(freed));
-        expected.mark_synced();
+        let (mut snapshots, tables) = self.open_states(&disk).map_err(|error| error.detail())?;
+        load_newest(&mut snapshots, &tables, &mut stored).map_err(|error| error.detail())?;
+        self.check_snapshots(&disk, damage, &mut snapshots, &stored)?;
+        // A real disk would remap the sector on the next write, but ours doesn't.
         if damage.iter().any(|one| one.effect() == Effect::BadSector) {
             return Ok(Cost::Unsupported);
+        }
+
+        if rng.random_ratio(1, 3) {
+            let used: u64 = disk.sizes(|_| true).iter().sum();
+            disk.set_size(SMALL_DISK.size, used + SMALL_DISK.reserve() - 1);
+            let last = (stored.log.last(), stored.log.last_term());
+            let batch = space::free_at_start(&mut store, &mut snapshots, &tables, &mut stored)
+                .map_err(|error| error.detail())?;
+            if (stored.log.last(), stored.log.last_term()) != last {
+                return Err("freeing disk space changes the end of its log".to_owned());
+            }
+            expected.record_written(Vec::from_iter(batch));
         }
 
         if stored.hard_state.term > 0 {
@@ -147,8 +160,8 @@ impl Trial {
                 .and_then(|()| store.mark_safe())
                 .map_err(|error| error.detail())?;
             expected.record_written(batches);
-            expected.mark_synced();
         }
+        expected.mark_synced();
         disk.end_process();
         let after_restart = |what: String| format!("and then once more, {what}");
         let (_, reloaded, mut wal) =
@@ -170,8 +183,8 @@ impl Trial {
     }
 
     /// Whether the store has gone back in time because the damage took its last batches along with
-    /// all evidence of them. Only the other members can
-    /// detect that (docs/internals/protocol/restart.md#stale-stores).
+    /// all evidence of them. Only the other members can detect that
+    /// (docs/internals/protocol/restart.md#stale-stores).
     fn looks_like_old_copy(
         &self,
         damaged: &SimulatedDisk,
@@ -211,45 +224,52 @@ impl Trial {
             && (!self.known_end.has_marker || before.get(end..) != after.get(end..))
     }
 
-    /// Loads the newest snapshot or checkpoint, sometimes on a disk that is almost full. Returns
-    /// the batch that freed space, if any.
-    fn load_state(
+    fn open_states(
+        &self,
+        disk: &SimulatedDisk,
+    ) -> Result<(FileSnapshotStore, Arc<Store>), StorageError> {
+        let files = disk.files();
+        let snapshots = FileSnapshotStore::open(&files, &snapshot_dir())?;
+        let engine_files = table_files(&files, &snapshot_dir(), &ReadFault::default());
+        Ok((snapshots, Store::open(engine_files, self.identity.boot_id)?))
+    }
+
+    /// Checks that no way of reading a snapshot misses the damage to its file.
+    fn check_snapshots(
         &self,
         disk: &SimulatedDisk,
         damage: &[Damage],
-        store: &mut DiskStorage,
-        mut stored: Stored,
-        rng: &mut SmallRng,
-    ) -> Result<Option<Persist>, StorageError> {
-        let files = disk.files();
-        let mut snapshots = FileSnapshotStore::open(&files, &snapshot_dir())?;
-        let engine_files = table_files(&files, &snapshot_dir(), &ReadFault::default());
-        let tables = Store::open(engine_files, self.identity.boot_id)?;
-        load_newest(&mut snapshots, &tables, &mut stored)?;
-
+        snapshots: &mut FileSnapshotStore,
+        loaded: &Stored,
+    ) -> Result<(), String> {
         for info in snapshots.list() {
             let path = snapshot_path(&info);
-            let is_changed = disk.read(&path) != self.intact.read(&path);
-            if is_changed && scrub(&self.intact, &info).is_ok() {
-                let is_loaded = stored.snapshot.as_ref().map(|(info, _)| *info) == Some(info);
-                check_detected(&mut snapshots, &info, is_loaded, damage).map_err(|what| {
-                    StorageError::Damaged(format!("{what} snapshot of entry {}", info.index))
-                })?;
+            if disk.read(&path) == self.intact.read(&path) || scrub(&self.intact, &info).is_err() {
+                continue;
             }
-        }
 
-        if !rng.random_ratio(1, 3) || damage.iter().any(|one| one.effect() == Effect::BadSector) {
-            return Ok(None);
+            // A scrub verifies one chunk at a time, so it accepts those of another snapshot.
+            let may_have_other_chunks = damage.iter().any(|one| {
+                use Effect::{MisdirectedWrite, RepeatedWrite};
+                one.path() == path && matches!(one.effect(), MisdirectedWrite | RepeatedWrite)
+            });
+            let what = if loaded.snapshot.as_ref().is_some_and(|(it, _)| *it == info) {
+                "it starts from"
+            } else if let Ok(Some(mut opened)) = snapshots.open(info.id)
+                && opened.state.read_to_end(&mut Vec::new()).is_ok()
+            {
+                "it reads all of"
+            } else if !may_have_other_chunks && scrub(disk, &info).is_ok() {
+                "a scrub accepts"
+            } else {
+                continue;
+            };
+            return Err(format!(
+                "{what} the damaged snapshot of entry {}",
+                info.index
+            ));
         }
-        let used: u64 = disk.sizes(|_| true).iter().sum();
-        disk.set_size(SMALL_DISK.size, used + SMALL_DISK.reserve() - 1);
-        let end_before = (stored.log.last(), stored.log.last_term());
-        let batch = space::free_at_start(store, &mut snapshots, &tables, &mut stored)?;
-        if (stored.log.last(), stored.log.last_term()) != end_before {
-            let what = "freeing space changes the end of its log";
-            return Err(StorageError::Damaged(what.to_owned()));
-        }
-        Ok(batch)
+        Ok(())
     }
 }
 
@@ -273,37 +293,6 @@ fn check_refusal(error: &StorageError, damage: &[Damage]) -> Result<(), String> 
     } else {
         Err(format!("it refuses with the wrong advice: {error}"))
     }
-}
-
-/// Checks that no way of reading a snapshot misses the damage to its file.
-fn check_detected(
-    snapshots: &mut FileSnapshotStore,
-    info: &SnapshotInfo,
-    is_loaded: bool,
-    damage: &[Damage],
-) -> Result<(), &'static str> {
-    if is_loaded {
-        return Err("it starts from the damaged");
-    }
-    if let Ok(Some(mut opened)) = snapshots.open(info.id)
-        && opened.state.read_to_end(&mut Vec::new()).is_ok()
-    {
-        return Err("it reads the damaged");
-    }
-
-    // A scrub verifies one chunk at a time, so it accepts the intact chunks of another snapshot.
-    let path = snapshot_path(info);
-    let may_have_other_chunks = damage.iter().any(|one| {
-        one.path() == path
-            && matches!(
-                one.effect(),
-                Effect::MisdirectedWrite | Effect::RepeatedWrite
-            )
-    });
-    if !may_have_other_chunks && snapshots.scrub(info.id, 0, u64::MAX).is_ok() {
-        return Err("a scrub misses the damage to the");
-    }
-    Ok(())
 }
 
 /// A batch with one entry of up to a page, `ahead` positions past the end of `stored`.

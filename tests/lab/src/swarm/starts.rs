@@ -6,9 +6,10 @@
 //! options.
 //!
 //! Each episode is a burst of faults, after which all nodes must become members again without
-//! losing a write. The operator only steps in if a majority is lost, with `cluster recover`, or
-//! with `cluster init` if no data is left. Until then the cluster must not acknowledge anything
-//! new.
+//! losing a write. If a majority is lost, the operator steps in with `cluster recover`, or with
+//! `cluster init` if no data is left. Until then the cluster must not acknowledge anything new.
+//! Otherwise the operator only replaces disks that a node refuses, and restores entries that no
+//! member can supply.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
