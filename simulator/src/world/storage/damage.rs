@@ -21,6 +21,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use super::data_dir::{DATA_DIR, TRAILER_LEN, snapshot_dir, snapshot_path};
 use crate::addresses::first_incarnation;
 
+const ATTEMPTS: u32 = 16;
 const SECTOR: usize = 512;
 const SEGMENT_HEADER_LEN: usize = 64;
 const SNAPSHOT_HEADER_LEN: usize = 40;
@@ -130,18 +131,19 @@ impl<'a> Damager<'a> {
         }
     }
 
-    /// Applies one to three faults to `disk`.
+    /// Applies up to three faults to `disk`.
     pub(super) fn damage(&self, disk: &SimulatedDisk, rng: &mut SmallRng) -> Vec<Damage> {
         let count = [1, 1, 1, 2, 2, 3][rng.random_range(0..6)];
         let mut all: Vec<Damage> = Vec::new();
-        while all.len() < count {
+        // Earlier faults may leave nothing to damage.
+        for _ in 0..ATTEMPTS {
             // A second fault in the manifest would only replace the first.
             if rng.random_ratio(1, 8) && !all.iter().any(Damage::is_in_manifest) {
                 all.extend(self.damage_manifest(disk, rng));
             } else {
                 all.extend(self.damage_file(disk, rng));
             }
-            if list(disk, Path::new(DATA_DIR), "segment").is_empty() {
+            if all.len() == count {
                 break;
             }
         }

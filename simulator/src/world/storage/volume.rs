@@ -747,6 +747,14 @@ impl Volume {
         if (is_taking || is_sealing) && self.thread.is_some() && self.rng.random_ratio(1, 16) {
             self.audit();
         }
+        // For a moment, the WAL doesn't continue the newest snapshot.
+        if is_sealing
+            && self.is_audited
+            && let Some(drive) = &mut self.drive
+        {
+            let verdict = drive.audit_damage();
+            self.record_audit(verdict);
+        }
         Ok((event, self.snapshot_store.start_next_job()))
     }
 
