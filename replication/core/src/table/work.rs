@@ -1,6 +1,8 @@
 use super::Store;
+use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{
-    ChunkRequester, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
+    ChunkRequester, SCRUB_STEP_CHUNKS, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
+    SnapshotStoreWork,
 };
 use crate::storage::{StorageError, Stored, Wal};
 
@@ -89,10 +91,7 @@ pub fn load_newest(
 
     let newest_first = snapshot_store.list().into_iter().rev();
     for info in newest_first.take_while(|info| Some(info.index) > checkpoint_index) {
-        // Unlike scrubbing, reading warms the cache for the service, which loads the file next.
-        let verified = (0..info.chunks())
-            .try_for_each(|number| snapshot_store.read(info.id, number).map(drop));
-        match verified.and_then(|()| snapshot_store.open(info.id)) {
+        match verify_chunks(snapshot_store, &info).and_then(|()| snapshot_store.open(info.id)) {
             Err(error @ (StorageError::Damaged(_) | StorageError::Io(_))) => {
                 tracing::warn!(
                     index = info.index,
@@ -108,6 +107,26 @@ pub fn load_newest(
         }
     }
 
+    Ok(())
+}
+
+/// Unlike scrubbing, this warms the cache for the service, which loads the file next.
+fn verify_chunks(
+    snapshot_store: &mut dyn SnapshotStore,
+    info: &SnapshotInfo,
+) -> Result<(), StorageError> {
+    let mut hasher = SnapshotHasher::new(info.index, info.term);
+    for number in 0..info.chunks() {
+        if let Some(chunk) = snapshot_store.read(info.id, number)? {
+            hasher.add(chunk.checksum);
+        }
+    }
+    // A chunk of another snapshot matches its own checksum. If only the install noticed it, the
+    // node would restart and choose this file again, forever.
+    if hasher.finish(info.len) != info.id {
+        let what = "its chunks belong to another snapshot";
+        return Err(StorageError::Damaged(what.to_owned()));
+    }
     Ok(())
 }
 

@@ -383,3 +383,35 @@ fn list(disk: &SimulatedDisk, directory: &Path, pattern: &str) -> Vec<PathBuf> {
     let matching = names.iter().filter(|name| name.contains(pattern));
     matching.map(|name| directory.join(name)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::table::{Store, load_newest};
+
+    use super::*;
+    use crate::engine::{ReadFault, table_files};
+
+    #[test]
+    fn a_node_does_not_start_from_a_snapshot_with_a_chunk_of_another() {
+        let disk = SimulatedDisk::new(0);
+        let files = disk.files();
+        files.create_directory(Path::new(DATA_DIR)).unwrap();
+        let mut snapshots = FileSnapshotStore::open(&files, &snapshot_dir()).unwrap();
+        let state = Box::new(vec![1_u8; 2 * CHUNK_LEN]);
+        let info = snapshots.put(7, 3, b"meta", state).unwrap();
+
+        let foreign = foreign_snapshot(&info).unwrap();
+        let start = SNAPSHOT_HEADER_LEN + SLOT_LEN;
+        disk.edit(&snapshot_path(&info), |bytes| {
+            overwrite(bytes, start..start + SLOT_LEN, &foreign, start);
+        });
+        assert!(snapshots.read(info.id, 1).is_ok(), "the chunk is intact");
+
+        let engine_files = table_files(&files, &snapshot_dir(), &ReadFault::default());
+        let tables = Store::open(engine_files, 1).unwrap();
+        let mut stored = Stored::default();
+        load_newest(&mut snapshots, &tables, &mut stored).unwrap();
+        assert_eq!(stored.snapshot, None);
+        assert_eq!(stored.damaged_snapshots, [info]);
+    }
+}
