@@ -311,17 +311,26 @@ impl<'a> Damager<'a> {
 }
 
 /// Damages the first chunk of the snapshot that is being received.
-pub(super) fn damage_received(disk: &SimulatedDisk, info: &SnapshotInfo, rng: &mut SmallRng) {
-    let slot = SNAPSHOT_HEADER_LEN..SNAPSHOT_HEADER_LEN + info.chunk_len(0) + 8;
-    disk.edit(&snapshot_dir().join(RECEIVING), |bytes| {
-        if bytes.len() < slot.end {
-            return;
-        }
-        match foreign_snapshot(info) {
-            Some(foreign) if rng.random() => overwrite(bytes, slot.clone(), &foreign, slot.start),
-            _ => flip_bit(&mut bytes[slot], rng),
-        }
-    });
+pub(super) fn damage_received(
+    disk: &SimulatedDisk,
+    info: &SnapshotInfo,
+    rng: &mut SmallRng,
+) -> Option<()> {
+    let path = snapshot_dir().join(RECEIVING);
+    let mut bytes = disk.read(&path)?;
+    let slot = bytes.get_mut(SNAPSHOT_HEADER_LEN..SNAPSHOT_HEADER_LEN + info.chunk_len(0) + 8)?;
+    if rng.random() {
+        overwrite(
+            slot,
+            0..slot.len(),
+            &foreign_snapshot(info)?,
+            SNAPSHOT_HEADER_LEN,
+        );
+    } else {
+        flip_bit(slot, rng);
+    }
+    disk.edit(&path, |stored| *stored = bytes);
+    Some(())
 }
 
 /// The file of another snapshot with the same index and length. Its chunks match their checksums,

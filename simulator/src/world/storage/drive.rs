@@ -17,7 +17,7 @@ use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
 use hovercraft_storage::directory::{MANIFEST, SNAPSHOTS};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
-use hovercraft_storage::snapshot_store::{FileSnapshotStore, SNAPSHOT_SUFFIX};
+use hovercraft_storage::snapshot_store::{FileSnapshotStore, RECEIVING, SNAPSHOT_SUFFIX};
 use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, space, tables};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
@@ -504,8 +504,15 @@ impl Drive {
         true
     }
 
-    pub(super) fn damage_received(&mut self, info: &SnapshotInfo) {
-        damage_received(&self.disk, info, &mut self.damage_rng);
+    /// Whether a snapshot is being received into a file, rather than into the tables.
+    pub(super) fn has_received_file(&self) -> bool {
+        let path = data_dir::snapshot_dir().join(RECEIVING);
+        self.disk.files().kind(&path).is_some()
+    }
+
+    /// Returns whether there was a chunk to damage.
+    pub(super) fn damage_received(&mut self, info: &SnapshotInfo) -> bool {
+        damage_received(&self.disk, info, &mut self.damage_rng).is_some()
     }
 
     pub(super) fn fail_next_lookup(&mut self) {

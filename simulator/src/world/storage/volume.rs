@@ -718,11 +718,14 @@ impl Volume {
 
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {
-                if let Some(info) = snapshot_store.sealing()
+                let received = snapshot_store
+                    .sealing()
+                    .filter(|_| drive.has_received_file());
+                let was_listed =
+                    received.is_some_and(|info| snapshot_store.files().contains(&info));
+                let is_damaged = is_sealing
                     && std::mem::take(&mut self.should_corrupt_at_seal)
-                {
-                    drive.damage_received(&info);
-                }
+                    && received.is_some_and(|info| drive.damage_received(&info));
                 let should_crash = (is_taking && self.trap == Some(DiskTrap::CrashAtTake))
                     || (is_sealing && std::mem::take(&mut self.crashes_at_install));
                 if should_crash {
@@ -732,11 +735,26 @@ impl Volume {
                 }
 
                 let mut run_job = || snapshot_store.finish_job(thread.wal());
-                if self.is_snapshot_store_full {
+                let result = if self.is_snapshot_store_full {
                     drive.while_full(run_job)
                 } else {
                     run_job()
+                };
+
+                // A wrong decision here would only cost a restart, which no other check notices.
+                if let Some(info) = received {
+                    let is_new = !was_listed && snapshot_store.files().contains(&info);
+                    self.record_audit(match &result {
+                        _ if is_damaged && is_new => {
+                            Err("it stores a received snapshot that is damaged".to_owned())
+                        }
+                        Err(StorageError::Damaged(what)) if !is_damaged => {
+                            Err(format!("it loses an intact received snapshot: {what}"))
+                        }
+                        _ => Ok(()),
+                    });
                 }
+                result
             }
             _ if self.is_snapshot_store_full => {
                 snapshot_store.finish_job_without_space(&mut MemoryWal::default())
