@@ -63,12 +63,14 @@ impl<'a> DiskMut<'a> {
     /// file. May do nothing if it finds no damage within `limit`.
     pub fn damage(&mut self, limit: DamageLimit) {
         match self.nodes[self.id].volume_mut().damage(limit) {
-            Ok(true) => {
+            Ok(Some(description)) => {
                 self.cx.tally.count("disks_damaged");
                 self.cx
-                    .record(EventKind::Start(self.id, "has its files damaged"));
+                    .record_with(EventKind::Start(self.id, "has its files damaged"), || {
+                        description
+                    });
             }
-            Ok(false) => {}
+            Ok(None) => {}
             Err(violation) => self.cx.record_verdict(Err(violation)),
         }
     }

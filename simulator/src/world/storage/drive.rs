@@ -272,9 +272,9 @@ impl Drive {
         None
     }
 
-    /// Tries to produce a copy of a stopped node's disk with random damage within `limit`. Fails
+    /// Tries to do random damage within `limit` to a stopped node's files, and describes it. Fails
     /// if a start would mishandle any of the attempts.
-    pub(super) fn damaged_copy(&mut self, limit: DamageLimit) -> Result<Option<DataCopy>, String> {
+    pub(super) fn damage(&mut self, limit: DamageLimit) -> Result<Option<String>, String> {
         let intact = self.undamaged_copy(0);
         // Otherwise a power loss during the next start could add to the damage.
         intact.write_back();
@@ -282,7 +282,8 @@ impl Drive {
         let trial = self.new_trial(intact, has_marker)?;
 
         for _ in 0..DAMAGE_ATTEMPTS {
-            let (disk, cost) = trial.run(self.earlier.as_ref(), &mut self.damage_rng)?;
+            let (disk, description, cost) =
+                trial.run(self.earlier.as_ref(), &mut self.damage_rng)?;
             let is_within_limit = match cost {
                 Cost::Entries => true,
                 Cost::Files | Cost::Store => limit == DamageLimit::Store,
@@ -290,13 +291,14 @@ impl Drive {
             };
             if is_within_limit {
                 disk.write_back();
-                return Ok(Some(DataCopy {
+                self.roll_back(DataCopy {
                     disk,
                     acknowledged: self.acknowledged.clone(),
                     is_damaged: true,
                     has_damaged_snapshots: self.has_damaged_snapshots || cost == Cost::Files,
                     is_broken: cost == Cost::Store,
-                }));
+                });
+                return Ok(Some(description));
             }
         }
         Ok(None)

@@ -47,7 +47,7 @@ pub(super) enum Cost {
     /// Snapshots or entries, or nothing that the node needs.
     Files,
     /// A running node would be outside the fault model or the simulator's: the store looks like an
-    /// old copy, has forgotten its peers, or sits on a sector that never heals.
+    /// old copy, has forgotten its peers, sits on a sector that never heals, or loads only once.
     Unsupported,
 }
 
@@ -85,22 +85,23 @@ impl Trial {
         })
     }
 
-    /// Returns a randomly damaged copy of the disk, or describes how a start mishandles it.
-    /// `earlier` is an earlier state of the same disk.
+    /// Returns a randomly damaged copy of the disk with a description of the damage, or else how a
+    /// start mishandles it. `earlier` is an earlier state of the same disk.
     pub(super) fn run(
         &self,
         earlier: Option<&SimulatedDisk>,
         rng: &mut SmallRng,
-    ) -> Result<(SimulatedDisk, Cost), String> {
+    ) -> Result<(SimulatedDisk, String, Cost), String> {
         let damaged = self.intact.copy(rng.random());
         let damager = Damager::new(&self.identity, &self.stored, &self.wal, earlier);
         let damage = damager.damage(&damaged, rng);
 
-        let cost = self.start(&damaged, &damage, rng).map_err(|what| {
-            let damage: Vec<String> = damage.iter().map(Damage::to_string).collect();
-            format!("if it starts with {}, {what}", damage.join(" and "))
-        })?;
-        Ok((damaged, cost))
+        let description: Vec<String> = damage.iter().map(Damage::to_string).collect();
+        let description = description.join(" and ");
+        let cost = self
+            .start(&damaged, &damage, rng)
+            .map_err(|what| format!("if it starts with {description}, {what}"))?;
+        Ok((damaged, description, cost))
     }
 
     /// Starts with either durability, and sometimes with little disk space. Then stores a batch,
@@ -139,6 +140,12 @@ impl Trial {
         self.check_snapshots(&disk, damage, &mut snapshots, &stored)?;
         // A real disk would remap the sector on the next write, but ours doesn't.
         if damage.iter().any(|one| one.effect() == Effect::BadSector) {
+            return Ok(Cost::Unsupported);
+        }
+
+        // If a later record was repeated right after a damaged header, the start has cleared the
+        // segment from there on. Until the next batch, another start refuses it as blank.
+        if !lost.is_empty() && inspect(&disk, self.owner).is_err() {
             return Ok(Cost::Unsupported);
         }
 

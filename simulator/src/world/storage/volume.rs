@@ -235,17 +235,16 @@ impl Volume {
         self.should_corrupt_at_seal = true;
     }
 
-    /// Returns whether a durable node's files were damaged.
-    pub(crate) fn damage(&mut self, limit: DamageLimit) -> Result<bool, Violation> {
+    /// Describes the damage, if any was done.
+    pub(crate) fn damage(&mut self, limit: DamageLimit) -> Result<Option<String>, Violation> {
         assert!(self.thread.is_none(), "the node must be stopped");
         let Some(drive) = &mut self.drive else {
-            return Ok(false);
+            return Ok(None);
         };
         let node = self.node;
-        let copy = drive
-            .damaged_copy(limit)
-            .map_err(|what| Violation::NotDurable { node, what })?;
-        Ok(copy.map(|copy| drive.roll_back(copy)).is_some())
+        drive
+            .damage(limit)
+            .map_err(|what| Violation::NotDurable { node, what })
     }
 
     /// Changes the durability and segment size of a node whose store was
