@@ -16,10 +16,9 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+use super::data_dir::snapshot_path;
 use super::disk::{DiskConfig, DiskThread};
-use super::drive::{
-    DataCopy, Drive, NextStart, OpenFiles, Restoration, StoreDamage, snapshot_path,
-};
+use super::drive::{DamageLimit, DataCopy, Drive, NextStart, OpenFiles, Restoration, StoreDamage};
 use super::small_disk::Squeeze;
 use super::snapshot_store::{SnapshotStore, Step};
 use crate::checkers::{self, Checkers, Violation, persisted};
@@ -231,8 +230,29 @@ impl Volume {
         self.corrupt_after_start = Some(choice);
     }
 
-    pub(crate) fn corrupt_next_received(&mut self) {
+    /// Damages the next snapshot that the node receives, just before it's verified.
+    pub fn corrupt_next_received(&mut self) {
         self.should_corrupt_at_seal = true;
+    }
+
+    /// Describes the damage, if any was done.
+    pub(crate) fn damage(&mut self, limit: DamageLimit) -> Result<Option<String>, Violation> {
+        assert!(self.thread.is_none(), "the node must be stopped");
+        let Some(drive) = &mut self.drive else {
+            return Ok(None);
+        };
+        let node = self.node;
+        drive
+            .damage(limit)
+            .map_err(|what| Violation::NotDurable { node, what })
+    }
+
+    /// Changes the durability and segment size of a node whose store was
+    /// [closed](Self::close_at_next_kill).
+    pub fn reconfigure(&mut self, syncs: bool, segment_bytes: u64) {
+        if let Some(drive) = &mut self.drive {
+            drive.reconfigure(syncs, segment_bytes);
+        }
     }
 
     pub(crate) fn break_store(&mut self, damage: StoreDamage) {
@@ -379,7 +399,7 @@ impl Volume {
     }
 
     pub(crate) fn sealing_index(&self) -> Option<LogIndex> {
-        self.snapshot_store.sealed_index()
+        self.snapshot_store.sealing().map(|info| info.index)
     }
 
     /// Returns whether the fault changed.
@@ -677,8 +697,9 @@ impl Volume {
         }
 
         drive.disk().run_background();
+        drive.note_idle();
         if self.is_audited && self.rng.random_ratio(1, 16) {
-            let verdict = drive.audit_damage(thread.wal());
+            let verdict = drive.audit_damage();
             self.record_audit(verdict);
         }
         Ok(())
@@ -696,9 +717,14 @@ impl Volume {
 
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {
-                if is_sealing && std::mem::take(&mut self.should_corrupt_at_seal) {
-                    drive.flip_received();
-                }
+                let received = snapshot_store
+                    .sealing()
+                    .filter(|_| drive.has_received_file());
+                let was_listed =
+                    received.is_some_and(|info| snapshot_store.files().contains(&info));
+                let is_damaged = is_sealing
+                    && std::mem::take(&mut self.should_corrupt_at_seal)
+                    && received.is_some_and(|info| drive.damage_received(&info));
                 let should_crash = (is_taking && self.trap == Some(DiskTrap::CrashAtTake))
                     || (is_sealing && std::mem::take(&mut self.crashes_at_install));
                 if should_crash {
@@ -708,11 +734,26 @@ impl Volume {
                 }
 
                 let mut run_job = || snapshot_store.finish_job(thread.wal());
-                if self.is_snapshot_store_full {
+                let result = if self.is_snapshot_store_full {
                     drive.while_full(run_job)
                 } else {
                     run_job()
+                };
+
+                // A wrong decision here would only cost a restart, which no other check notices.
+                if let Some(info) = received {
+                    let is_new = !was_listed && snapshot_store.files().contains(&info);
+                    self.record_audit(match &result {
+                        _ if is_damaged && is_new => {
+                            Err("it stores a received snapshot that is damaged".to_owned())
+                        }
+                        Err(StorageError::Damaged(what)) if !is_damaged => {
+                            Err(format!("it loses an intact received snapshot: {what}"))
+                        }
+                        _ => Ok(()),
+                    });
                 }
+                result
             }
             _ if self.is_snapshot_store_full => {
                 snapshot_store.finish_job_without_space(&mut MemoryWal::default())
@@ -722,6 +763,14 @@ impl Volume {
 
         if (is_taking || is_sealing) && self.thread.is_some() && self.rng.random_ratio(1, 16) {
             self.audit();
+        }
+        // For a moment, the WAL doesn't continue the newest snapshot.
+        if is_sealing
+            && self.is_audited
+            && let Some(drive) = &mut self.drive
+        {
+            let verdict = drive.audit_damage();
+            self.record_audit(verdict);
         }
         Ok((event, self.snapshot_store.start_next_job()))
     }
@@ -737,11 +786,8 @@ impl Volume {
             &self.snapshot_store.files(),
             self.snapshot_store.newest_in_store(),
         );
-        if verdict.is_ok()
-            && self.counters.audits % 3 == 2
-            && let Some(thread) = &mut self.thread
-        {
-            verdict = drive.audit_damage(thread.wal());
+        if verdict.is_ok() && self.counters.audits % 3 == 2 {
+            verdict = drive.audit_damage();
         }
         if verdict.is_ok() && self.counters.audits % 16 == 7 {
             verdict = drive
