@@ -340,7 +340,7 @@ impl DiskStorage {
         files.sync_directory(&manifest_path(path))?;
         tracing::debug!(
             path = %path.display(),
-            member = %store.identity.member,
+            member = ?store.identity.member,
             "created the store"
         );
         Ok(store)

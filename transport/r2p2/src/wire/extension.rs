@@ -287,7 +287,7 @@ impl Extensions {
             let RawExtension { kind, value } = extension?;
             // Kinds 10 and 11 only occur in FEEDBACK, which has its own parsers. Unknown kinds are
             // skipped so that a later release can add some.
-            let is_known = matches!(kind, ..=EPOCH | CLUSTER..=BUNDLE);
+            let is_known = matches!(kind, 0..=EPOCH | CLUSTER..=BUNDLE);
             if !is_known {
                 continue;
             }
