@@ -97,10 +97,9 @@ impl Runs {
             let files = files
                 .into_iter()
                 .map(|info| Arc::new(SortedFile::new(directory, info)));
-            Run {
-                merged_through,
-                ..Run::new(directory.allocate_number(), files.collect())
-            }
+            let mut run = Run::new(directory.allocate_number(), files.collect());
+            run.merged_through = merged_through;
+            run
         };
         let runs = Self {
             runs: runs.into_iter().map(load_run).collect(),

@@ -3,6 +3,7 @@
 use hovercraft_runtime::metrics::TableCounters;
 
 use super::*;
+use crate::tables::extent::Extent;
 
 const ROWS: u64 = 400;
 const ROW_LEN: u64 = 1000;
@@ -204,7 +205,7 @@ fn each_pass_of_an_export_reads_every_byte_ahead_once() {
         for number in (0..4 * ROWS).step_by(50) {
             let key = runs::prefixed(1, &number.to_be_bytes());
             let extents = read_ahead::plan(&runs.runs, &key, AHEAD, &mut positions).unwrap();
-            for warm_up::Extent { path, offsets } in extents {
+            for Extent { path, offsets } in extents {
                 *read.entry(path).or_default() += offsets.end - offsets.start;
             }
 
