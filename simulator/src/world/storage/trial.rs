@@ -145,7 +145,7 @@ impl Trial {
 
         // If a later record was repeated right after a damaged header, the start has cleared the
         // segment from there on. Until the next batch, another start refuses it as blank.
-        if !lost.is_empty() && inspect(&disk, self.owner).is_err() {
+        if !lost.is_empty() && inspect(&disk.copy(0), self.owner).is_err() {
             return Ok(Cost::Unsupported);
         }
 
