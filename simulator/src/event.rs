@@ -141,6 +141,14 @@ pub enum EventKind {
         name: &'static str,
         node: Option<u16>,
     },
+    /// Ambush `number` catches node `id` at a critical moment, and strikes node `target`.
+    Ambush {
+        id: u16,
+        moment: &'static str,
+        number: u32,
+        fault: &'static str,
+        target: u16,
+    },
     /// An invariant is violated.
     Violated,
     /// A node's disk fails, or recovers (`None`).
@@ -246,6 +254,16 @@ impl fmt::Display for EventKind {
                 name,
                 node: Some(id),
             } => write!(f, "c{client} runs `cluster {name}` for n{id}"),
+            Self::Ambush {
+                id,
+                moment,
+                number,
+                fault,
+                target,
+            } => write!(
+                f,
+                "n{id} {moment}, and ambush{number} strikes n{target} with `{fault}`"
+            ),
             Self::Violated => write!(f, "an invariant is violated"),
         }
     }

@@ -59,6 +59,7 @@ pub use fabric::seals::Seals;
 pub use fabric::traffic::{Fates, Sent, Traffic};
 pub use fabric::transit::Transit;
 pub use hovercraft_simulated_disk::Loss;
+pub use node::backlog::NodeThread;
 pub use node::disk::{DiskMut, Unmounted};
 pub use node::exits::ExitDetectionConfig;
 pub use node::handle::NodeMut;
@@ -82,7 +83,6 @@ pub use time::clock::ClockConfig;
 use context::Context;
 use datagram::Datagram;
 use fabric::path::Fabric;
-use node::process::Process;
 use record::tally;
 use role::forwarder::Forwarder;
 use role::host::RoleHost;
@@ -389,7 +389,7 @@ impl World {
 
     /// A running node's applier.
     pub fn applier(&self, id: u16) -> Option<&Applier> {
-        self.nodes[id].process().map(Process::applier)
+        self.nodes[id].applier()
     }
 
     /// A running node's service, which must be an `M`.
@@ -518,6 +518,11 @@ impl World {
     /// Fails the run with a violation found by an external checker.
     pub fn report(&mut self, violation: Violation) {
         self.cx.record_verdict(Err(violation));
+    }
+
+    /// Adds an event to the trace.
+    pub(crate) fn record(&mut self, event: EventKind) {
+        self.cx.record(event);
     }
 
     /// Stops recording and returns the recording, if any.

@@ -341,7 +341,7 @@ fn recent_seeds_are_clean() {
 #[ignore = "run by `.ci/run` beside the other tests"]
 fn kept_seeds_are_clean() {
     // These runs predate the following features, which would change their schedules.
-    let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot";
+    let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot,ambushes";
     let older = KEPT
         .iter()
         .map(|seed| format!("--seed {seed} --without bundles,{later}"));

@@ -121,7 +121,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("disks", |o| o.disks.speed = None),
     feature("crashes", |o| o.processes.crashes = false),
     feature("file-crashes", |o| o.disks.file_crashes = false),
-    feature("install-crashes", |o| o.disks.install_crashes = false),
+    feature("ambushes", |o| o.processes.ambushes = false),
     feature("start-crashes", |o| o.disks.storage.start_crashes = false),
     feature("small-segments", |o| {
         o.disks.storage.segment_bytes = 1 << 20
@@ -181,6 +181,7 @@ pub(crate) const FEATURES: &[Feature] = &[
         o.sessions.seq_window = limits.seq_window;
     }),
     feature("short-log", |o| {
+        o.disks.evicts_early = false;
         o.limits.retained_entries_max = hovercraft_core::Limits::default().retention.entries_max
     }),
     feature("snapshots", |o| {

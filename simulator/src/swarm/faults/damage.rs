@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use hovercraft_core::LogIndex;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -46,6 +47,15 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
         volume.damage_snapshot(rng.random())
     };
     is_damaged.then_some(())
+}
+
+/// Flips a bit in the WAL batch that holds entry `index` of node `id`, and returns whether it did.
+/// Like [`flip_bit`], it spares an entry that the node has yet to execute.
+pub(super) fn flip_record(world: &mut World, id: u16, index: LogIndex) -> bool {
+    let is_applied = world.node(id).is_some_and(|node| node.applied() >= index);
+    let volume = world.host_mut(id).volume_mut();
+    let is_in_wal = volume.stored().is_some_and(|it| it.log.base().0 < index);
+    is_applied && is_in_wal && volume.damage_record(index)
 }
 
 /// Restores and restarts each damaged node whose data no member can supply, because the protocol

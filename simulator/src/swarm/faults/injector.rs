@@ -1,22 +1,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use hovercraft_core::LogIndex;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use super::ambushes::{Ambushes, Order};
 use super::damage;
 use super::forger::Forger;
 use super::partitions::{
-    aggregator_pairs, gateway_pairs, isolate_every_node, isolate_leader,
+    aggregator_pairs, cut_off, gateway_pairs, isolate_every_node, isolate_leader,
     isolate_leader_with_clients, isolate_minority, random_node_pairs, random_split, with_operators,
 };
 use super::paths::PathFaults;
 use super::seals::{self, SealFaults};
 use super::service::ServiceFaults;
-use super::stragglers::Stragglers;
+use super::stragglers::{Echoes, Stragglers};
 use super::tails::Tail;
-use super::traps::Traps;
 use super::{intruder, lasting, leaps};
 use crate::streams::stream;
 use crate::swarm::operators::archives::Archiving;
@@ -27,10 +28,13 @@ use crate::swarm::operators::membership::Operator;
 use crate::swarm::operators::rollout::Rollout;
 use crate::swarm::operators::settings;
 use crate::swarm::options::{Fault, FaultId, FaultKind, Options, RETAINED_MAX};
-use crate::world::{DiskConfig, DiskFault, DiskTrap, Squeeze, Step};
+use crate::world::{DiskConfig, DiskFault, DiskTrap, NodeThread, Squeeze, Step};
 use crate::{NetworkConfig, Party, World};
 
 const OUTPUTS_MAX: u32 = 60;
+const FILE_OPERATIONS_MAX: u32 = 60;
+/// The limit for an ambush. It covers the steps from syncing a snapshot to recording it in the WAL.
+const AIMED_FILE_OPERATIONS_MAX: u32 = 9;
 /// Fraction of snapshot chunks dropped in runs with lagging followers, so that their transfers
 /// overlap.
 const CHUNK_LOSS: f64 = 0.4;
@@ -38,20 +42,11 @@ const CHUNK_LOSS: f64 = 0.4;
 const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
 const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
-/// Steps that a `SlowStep` fault can delay, repeated for weight. `None` means node startup.
-const DELAYABLE_STEPS: [Option<Step>; 10] = {
+/// Steps that a `SlowStep` fault can delay, repeated for weight.
+const DELAYABLE_STEPS: [Step; 9] = {
     use Step::{Checkpoint, Install, Read, ReadWal, Receive, Seal, Take};
     [
-        None,
-        Some(Take),
-        Some(Checkpoint),
-        Some(Read),
-        Some(Receive),
-        Some(Seal),
-        Some(Seal),
-        Some(Install),
-        Some(Install),
-        Some(ReadWal),
+        Take, Checkpoint, Read, Receive, Seal, Seal, Install, Install, ReadWal,
     ]
 };
 
@@ -73,11 +68,14 @@ pub(crate) struct Injector {
     paths: PathFaults,
     seals: SealFaults,
     stragglers: Stragglers,
-    traps: Traps,
+    echoes: Echoes,
+    ambushes: Ambushes,
+    hangs: BTreeMap<FaultId, (u16, NodeThread)>,
     supervisor: Supervisor,
     service: ServiceFaults,
     end: Instant,
     wants_burst: bool,
+    wants_top_up: bool,
 }
 
 const TAIL_STORE_TIME: Duration = Duration::from_millis(5);
@@ -91,6 +89,8 @@ enum FaultChange {
     /// Reconnects the nodes, but not the clients, once only a snapshot can replace the tail.
     /// Retried every tick until then.
     ReplaceTail(FaultId, Tail),
+    /// Damages this entry in a node's WAL, and restarts the node.
+    RotRecord(u16, LogIndex),
     End(FaultId),
 }
 
@@ -117,8 +117,12 @@ impl Injector {
         let mut injector = Self {
             operator: Operator::new(options),
             rollout: Rollout::new(options, world),
+            ambushes: Ambushes::new(world),
             ..Self::default()
         };
+        if options.processes.ambushes {
+            injector.echoes.listen(world);
+        }
 
         world.network_mut().impersonate(options.security.imposters);
         if options.security.forgeries {
@@ -141,9 +145,31 @@ impl Injector {
         injector
     }
 
-    /// Returns the end of the fault phase. Only an outage extends it beyond `fault_time`.
+    /// Returns the end of the fault phase. An outage or an ambush may extend it beyond
+    /// `fault_time`.
     pub(crate) fn end(&self) -> Instant {
-        self.end
+        self.end.max(self.ambushes.end())
+    }
+
+    /// Returns whether an ambush needs the clients to stay busy.
+    pub(crate) fn take_top_up(&mut self) -> bool {
+        std::mem::take(&mut self.wants_top_up)
+    }
+
+    /// Starts and ends the faults that the ambushes call for, and returns whether there were any.
+    pub(crate) fn spring_ambushes(&mut self, options: &Options, world: &mut World) -> bool {
+        let orders = self.ambushes.poll(options, world);
+        for &order in &orders {
+            match order {
+                Order::Start(fault, node) => self.start_fault(options, world, fault, Some(node)),
+                Order::End(id, at) => self.schedule(at, FaultChange::End(id)),
+                Order::Stir => {
+                    settings::change_seed(world);
+                    self.wants_top_up = true;
+                }
+            }
+        }
+        !orders.is_empty()
     }
 
     /// Returns whether a `Tail` fault has requested a burst from all clients.
@@ -162,9 +188,8 @@ impl Injector {
     }
 
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
-        self.traps
-            .unfinished()
-            .or_else(|| self.operator.unfinished(world))
+        self.operator
+            .unfinished(world)
             .or_else(|| disk_space::unfinished(world, &self.operator))
             .or_else(|| self.backups.unfinished())
             .or_else(|| self.archiving.as_ref()?.unfinished(world))
@@ -184,7 +209,11 @@ impl Injector {
         }
         self.stragglers.act(world);
         self.late_commands.act(world);
-        self.traps.act(world, &self.operator);
+        for id in 1..=world.hosts() {
+            if world.host_mut(id).volume_mut().take_trapped() {
+                self.operator.restart(world, id);
+            }
+        }
         self.supervisor.act(world, &self.operator);
         self.service.act(options, world);
 
@@ -193,10 +222,15 @@ impl Injector {
                 return;
             };
             match change {
-                FaultChange::Start(fault) => self.start_fault(options, world, fault),
+                FaultChange::Start(fault) => self.start_fault(options, world, fault, None),
                 FaultChange::Pause(id, node) => self.pause_during(world, id, node),
                 FaultChange::FreeClients(id) => self.free_clients(world, id),
                 FaultChange::ReplaceTail(id, tail) => self.replace_tail(options, world, id, tail),
+                FaultChange::RotRecord(node, index) => {
+                    if damage::flip_record(world, node, index) {
+                        self.operator.restart(world, node);
+                    }
+                }
                 FaultChange::End(id) => self.end_fault(options, world, id),
             }
         }
@@ -235,9 +269,6 @@ impl Injector {
 
         pairs.retain(|(from, _)| !matches!(from, Party::Node(_)));
         self.sync_blocked_links(world);
-        if options.processes.crashes {
-            world.host_mut(tail.leader).volume_mut().crash_at_install();
-        }
     }
 
     fn schedule(&mut self, at: Instant, change: FaultChange) {
@@ -246,17 +277,71 @@ impl Injector {
             .insert((at, self.last_sequence), change);
     }
 
-    fn start_fault(&mut self, options: &Options, world: &mut World, fault: Fault) {
-        self.inject(options, world, fault);
+    fn start_fault(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        fault: Fault,
+        target: Option<u16>,
+    ) {
+        self.inject(options, world, fault, target);
         if !fault.lasts.is_zero() {
             self.schedule(world.now() + fault.lasts, FaultChange::End(fault.id));
         }
     }
 
-    /// Starts `fault`.
-    fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
+    /// Starts `fault`. If it affects a single node, that is `target`, or else a random one.
+    fn inject(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        fault: Fault,
+        target: Option<u16>,
+    ) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
+        let pick_victim = |world: &World, rng: &mut SmallRng| match target {
+            Some(id) => world.node(id).map(|_| id),
+            None => pick_victim(world, rng),
+        };
         match fault.id.kind {
+            FaultKind::Ambush => self.ambushes.enqueue(fault),
+            FaultKind::Cut => {
+                let (inward, outward) =
+                    [(true, true), (true, false), (false, true)][rng.random_range(0..3)];
+                let pairs = cut_off(world, target?, inward, outward);
+                self.start_partition(world, fault.id, pairs);
+            }
+            FaultKind::Lag => {
+                let tail = Tail::begin(world, target?)?;
+                self.start_partition(world, fault.id, cut_off(world, target?, true, true));
+                let next_tick = world.now() + options.cluster.tick;
+                self.schedule(next_tick, FaultChange::ReplaceTail(fault.id, tail));
+            }
+            FaultKind::Reboot => {
+                let id = pick_victim(world, rng)?;
+                self.nodes_to_restart.insert(fault.id, vec![id]);
+                world.node_mut(id).kill();
+            }
+            FaultKind::DiskHang => self.hang(world, fault.id, target?, NodeThread::Disk),
+            FaultKind::SnapshotHang => self.hang(world, fault.id, target?, NodeThread::Snapshots),
+            FaultKind::ServiceHang => self.hang(world, fault.id, target?, NodeThread::Service),
+            FaultKind::Echo => self.echoes.deliver(world, target?, rng),
+            FaultKind::Election => {
+                let id = pick_victim(world, rng)?;
+                self.stragglers.rig_election(world, fault.id, id, rng)?;
+            }
+            FaultKind::RecordRot => {
+                let last = world.node(target?)?.consensus().log().last();
+                let change = FaultChange::RotRecord(target?, last);
+                self.schedule(world.now() + fault.lasts, change);
+            }
+            FaultKind::Refusal => {
+                self.operator.refuse(world, target?, fault.lasts)?;
+                // A refused node stops as soon as it hears a leader.
+                if rng.random_bool(0.7) {
+                    self.start_partition(world, fault.id, cut_off(world, target?, true, false));
+                }
+            }
             FaultKind::Split | FaultKind::OneWay => {
                 let both_ways = fault.id.kind == FaultKind::Split;
                 let links = random_split(options, world.hosts(), rng, both_ways);
@@ -303,7 +388,9 @@ impl Injector {
                 }
             }
             FaultKind::Jump => {
-                let party = pick_clock_victim(options, world, rng)?;
+                let party = target
+                    .map(Party::Node)
+                    .or_else(|| pick_clock_victim(options, world, rng))?;
                 world
                     .clocks_mut()
                     .jump(party, random_duration(options.clocks.jump_max, rng));
@@ -340,12 +427,11 @@ impl Injector {
                     .host_mut(id)
                     .crash_after(rng.random_range(0..OUTPUTS_MAX));
             }
-            FaultKind::FileCrash => Traps::crash_soon(pick_victim(world, rng)?, world, rng),
-            FaultKind::InstallCrash => {
-                let pairs = self
-                    .traps
-                    .arm_install_crashes(pick_victim(world, rng)?, world);
-                self.start_partition(world, fault.id, pairs);
+            FaultKind::FileCrash => {
+                let id = pick_victim(world, rng)?;
+                let max = target.map_or(FILE_OPERATIONS_MAX, |_| AIMED_FILE_OPERATIONS_MAX);
+                let trap = DiskTrap::Crash(rng.random_range(0..max));
+                world.host_mut(id).volume_mut().set_trap(trap);
             }
             FaultKind::FailedSync => {
                 let id = pick_victim(world, rng)?;
@@ -363,8 +449,14 @@ impl Injector {
                 }
                 self.nodes_to_restart.insert(fault.id, all);
             }
-            FaultKind::DiskFull => self.break_disk(world, rng, fault.id, DiskFault::Full),
-            FaultKind::DiskFailure => self.break_disk(world, rng, fault.id, DiskFault::Broken),
+            FaultKind::DiskFull => {
+                let id = pick_victim(world, rng)?;
+                self.break_disk(world, id, fault.id, DiskFault::Full)
+            }
+            FaultKind::DiskFailure => {
+                let id = pick_victim(world, rng)?;
+                self.break_disk(world, id, fault.id, DiskFault::Broken)
+            }
             FaultKind::SlowDisks => slow_down_disks(world, rng)?,
             FaultKind::Setting => {
                 settings::change_random_setting(options, world, rng)?;
@@ -378,7 +470,11 @@ impl Injector {
                 self.start_partition(world, fault.id, isolate_minority(world, rng))
             }
             FaultKind::Intrusion => intruder::act(options, world, rng)?,
-            FaultKind::Snapshot => ask_for_snapshots(world, rng),
+            FaultKind::Snapshot => match target {
+                Some(id) if world.host(id).is_paused() => {}
+                Some(id) => _ = world.node_mut(id).take_snapshot(),
+                None => ask_for_snapshots(world, rng),
+            },
             FaultKind::SlowService => {
                 let id = pick_victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
@@ -514,7 +610,7 @@ impl Injector {
         Some(())
     }
 
-    /// Delays a random storage step once on every node, or one node's startup.
+    /// Delays a random storage step once on every node.
     fn delay_step(
         &mut self,
         options: &Options,
@@ -522,9 +618,7 @@ impl Injector {
         fault: Fault,
         rng: &mut SmallRng,
     ) -> Option<()> {
-        let Some(step) = DELAYABLE_STEPS[rng.random_range(0..DELAYABLE_STEPS.len())] else {
-            return self.delay_startup(world, fault, rng);
-        };
+        let step = DELAYABLE_STEPS[rng.random_range(0..DELAYABLE_STEPS.len())];
 
         // Delayed entries let the log catch up while a received snapshot is being verified.
         if step == Step::Seal && options.network.stragglers {
@@ -536,19 +630,6 @@ impl Injector {
             let delay = random_duration(STEP_DELAY_MAX.min(fault.lasts * 2), rng);
             world.host_mut(id).volume_mut().delay_next(step, delay);
         }
-        Some(())
-    }
-
-    fn delay_startup(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
-        let id = pick_victim(world, rng)?;
-        if !world.config().node.durable || self.paused.contains_key(&id) {
-            return None;
-        }
-
-        self.operator.restart(world, id);
-        self.paused.insert(id, fault.id);
-        world.node_mut(id).pause();
-        world.tally_mut().count("slow_starts");
         Some(())
     }
 
@@ -574,7 +655,7 @@ impl Injector {
 
         let compacts_early =
             world.config().node.durable && options.log_entries_max() <= RETAINED_MAX;
-        if compacts_early && let Some(tail) = Tail::begin(world) {
+        if compacts_early && let Some(tail) = world.leader().and_then(|id| Tail::begin(world, id)) {
             let next_tick = world.now() + options.cluster.tick;
             self.schedule(next_tick, FaultChange::ReplaceTail(fault.id, tail));
         } else if fault.id.number % 2 == 1 {
@@ -587,6 +668,9 @@ impl Injector {
         self.paths.end(world, id);
         self.seals.end(world, id);
         self.stragglers.end(world, id);
+        if let Some((node, thread)) = self.hangs.remove(&id) {
+            world.node_mut(node).set_hangs(thread, false);
+        }
         if self.cuts.remove(&id).is_some() {
             self.sync_blocked_links(world);
         }
@@ -649,6 +733,10 @@ impl Injector {
             rollout.heal(world);
         }
         self.pending_changes.clear();
+        self.ambushes.heal();
+        for (node, thread) in std::mem::take(&mut self.hangs).into_values() {
+            world.node_mut(node).set_hangs(thread, false);
+        }
 
         if world.config().aggregators > 0 {
             world.aggregator_mut(0).resume();
@@ -670,7 +758,6 @@ impl Injector {
             world.cluster_mut().publish_addresses();
         }
         self.stragglers.heal(world);
-        self.traps.heal(world);
         self.service.heal(world);
         if let Some(archiving) = &mut self.archiving {
             archiving.start(world);
@@ -728,11 +815,14 @@ impl Injector {
         }
     }
 
-    fn break_disk(&mut self, world: &mut World, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {
-        if let Some(node) = pick_victim(world, rng) {
-            self.nodes_to_restart.insert(id, vec![node]);
-            world.disk_mut(node).set_fault(Some(fault));
-        }
+    fn break_disk(&mut self, world: &mut World, node: u16, id: FaultId, fault: DiskFault) {
+        self.nodes_to_restart.insert(id, vec![node]);
+        world.disk_mut(node).set_fault(Some(fault));
+    }
+
+    fn hang(&mut self, world: &mut World, id: FaultId, node: u16, thread: NodeThread) {
+        self.hangs.insert(id, (node, thread));
+        world.node_mut(node).set_hangs(thread, true);
     }
 
     fn start_partition(&mut self, world: &mut World, id: FaultId, pairs: Vec<(Party, Party)>) {

@@ -1,11 +1,13 @@
 //! Fault injection.
 
+mod ambushes;
 pub(super) mod damage;
 mod forger;
 pub(super) mod injector;
 mod intruder;
 mod lasting;
 pub(super) mod leaps;
+mod moments;
 pub(super) mod neighbour;
 mod partitions;
 mod paths;
@@ -13,6 +15,5 @@ mod seals;
 mod service;
 mod stragglers;
 mod tails;
-mod traps;
 
 pub use forger::Forger;

@@ -95,6 +95,21 @@ pub(super) fn isolate_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, P
     pairs
 }
 
+/// Blocks the links to node `id` from the other nodes and the aggregators, the reverse links, or
+/// both.
+pub(super) fn cut_off(world: &World, id: u16, inward: bool, outward: bool) -> Vec<(Party, Party)> {
+    let others = (1..=world.hosts())
+        .filter(|other| *other != id)
+        .map(Party::Node)
+        .chain((0..world.config().aggregators).map(Party::Aggregator));
+    let mut pairs = Vec::new();
+    for other in others {
+        pairs.extend(inward.then_some((other, Party::Node(id))));
+        pairs.extend(outward.then_some((Party::Node(id), other)));
+    }
+    pairs
+}
+
 pub(super) fn random_node_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut pairs = Vec::new();
     for a in 1..=hosts {

@@ -5,7 +5,7 @@
 //! delivers them later. A *filter* fault drops the messages instead.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use hovercraft_core::message::Message;
 use rand::Rng;
 use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::flight::{Flight, message};
 use crate::swarm::options::FaultId;
@@ -23,6 +24,9 @@ use crate::{Party, World};
 const HELD_MAX: usize = 256;
 
 const HELD_REPLIES_MAX: usize = 48;
+
+/// Datagrams that [`Echoes`] remembers per node.
+const ECHOES_MAX: usize = 96;
 
 /// Time to verify a received snapshot, long enough for the held entries to arrive meanwhile.
 const SEAL_DELAY: Duration = Duration::from_millis(8);
@@ -211,6 +215,45 @@ impl Stragglers {
         self.0.insert(id, ActiveFault { loss_rule, held });
     }
 
+    /// Rigs an election: drops the leader's Appends and heartbeats, and the vote requests of all
+    /// nodes but `favorite`. If `favorite` is the leader, another node takes its place.
+    pub(super) fn rig_election(
+        &mut self,
+        world: &mut World,
+        id: FaultId,
+        favorite: u16,
+        rng: &mut SmallRng,
+    ) -> Option<()> {
+        let leader = world.leader()?;
+        let mut followers = world.running();
+        followers.retain(|node| *node != leader);
+        let favorite = if favorite == leader {
+            *followers.choose(rng)?
+        } else {
+            favorite
+        };
+
+        let loss_rule = world
+            .network_mut()
+            .lose_when(move |flight| match flight.what {
+                "append" | "heartbeat" | "commit_notice" | "read_round" => {
+                    flight.from == Party::Node(leader)
+                }
+                "vote" => flight.from != Party::Node(favorite),
+                _ => false,
+            });
+        let held = Rc::default();
+        self.0.insert(id, ActiveFault { loss_rule, held });
+
+        // Otherwise the followers would wait for an election timeout, and the moment would pass.
+        for follower in followers {
+            if !world.host(follower).is_paused() {
+                world.node_mut(follower).break_connection(leader);
+            }
+        }
+        Some(())
+    }
+
     /// Delivers held entries while their node is verifying a received snapshot, making that
     /// snapshot stale.
     ///
@@ -286,6 +329,44 @@ impl Stragglers {
         } = held.take();
         if is_reversed {
             datagrams.reverse();
+        }
+        deliver(world, datagrams);
+    }
+}
+
+/// Remembers the latest datagrams that were sent to each node, including those that were lost.
+#[derive(Debug, Default)]
+pub(super) struct Echoes(Rc<RefCell<BTreeMap<Party, VecDeque<Datagram>>>>);
+
+impl Echoes {
+    pub(super) fn listen(&self, world: &mut World) {
+        let recent = self.0.clone();
+        world.network_mut().lose_when(move |flight| {
+            let is_internal = matches!(flight.from, Party::Node(_) | Party::Aggregator(_))
+                && matches!(flight.to, Party::Node(_))
+                && flight.from != flight.to;
+            // Heartbeats would soon push out everything else.
+            if is_internal && !["heartbeat", "protector"].contains(&flight.what) {
+                let mut recent = recent.borrow_mut();
+                let datagrams = recent.entry(flight.to).or_default();
+                if datagrams.len() == ECHOES_MAX {
+                    datagrams.pop_front();
+                }
+                datagrams.push_back(Datagram::capture(flight));
+            }
+            false
+        });
+    }
+
+    /// Delivers the datagrams for `node` up to a random point in time, sometimes out of order.
+    pub(super) fn deliver(&self, world: &mut World, node: u16, rng: &mut SmallRng) {
+        let recent = self.0.borrow().get(&Party::Node(node)).cloned();
+        let mut datagrams = Vec::from(recent.unwrap_or_default());
+        if rng.random() {
+            datagrams.truncate(rng.random_range(0..=datagrams.len()));
+        }
+        if rng.random_ratio(1, 3) {
+            datagrams.shuffle(rng);
         }
         deliver(world, datagrams);
     }

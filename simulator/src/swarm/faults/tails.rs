@@ -11,27 +11,26 @@ use hovercraft_core::LogIndex;
 use crate::World;
 use crate::swarm::operators::settings;
 
-/// The uncommitted entries of an isolated leader.
+/// The entries that an isolated node appends or misses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tail {
-    pub(super) leader: u16,
-    /// The first entry appended in isolation.
+    node: u16,
+    /// The first index after the start of the isolation.
     first: LogIndex,
 }
 
 impl Tail {
-    pub(super) fn begin(world: &World) -> Option<Self> {
-        let leader = world.leader()?;
+    pub(super) fn begin(world: &World, node: u16) -> Option<Self> {
         Some(Self {
-            leader,
-            first: world.node(leader)?.consensus().log().last() + 1,
+            node,
+            first: world.node(node)?.consensus().log().last() + 1,
         })
     }
 
     /// Nudges the new leader towards compacting its log past the tail's first index. Returns `true`
     /// once it has, so that only a snapshot can replace the tail.
     pub(super) fn compact_successor(self, world: &mut World) -> bool {
-        let Some(successor) = world.leader().filter(|id| *id != self.leader) else {
+        let Some(successor) = world.leader().filter(|id| *id != self.node) else {
             return false;
         };
         let Some(log) = world.node(successor).map(|node| node.consensus().log()) else {

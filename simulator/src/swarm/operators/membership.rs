@@ -10,10 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::client::Receivers;
 use hovercraft_core::membership::{Member, MemberRole};
+use hovercraft_core::message::{Envelope, Message, Refusal, Refused};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::{Address, Instant};
@@ -23,6 +25,7 @@ use rand::{Rng, SeedableRng};
 use super::recipes::{CommandResult, Recipe, RecipeAction, Restart};
 use crate::World;
 use crate::checkers::Violation;
+use crate::flight::internal_packets;
 use crate::swarm::options::{Fault, FaultKind, Options, REPLACEABLE_MIN};
 use crate::swarm::terminal::{Purpose, SHORT_TIMEOUT, Terminal, UNLIMITED};
 use crate::world::{DataCopy, Launch, Loss, Unmounted};
@@ -214,6 +217,34 @@ impl Operator {
             self.task = Some(self.start_remove(world, id, false));
         }
         may_begin
+    }
+
+    /// Has a peer refuse node `id` as a stale store, and replaces the node after `delay`. Does
+    /// nothing if the operator is busy or the group needs the node.
+    ///
+    /// A real refusal only comes this late if every witness was unreachable. The node would then
+    /// have taken part with old data, which the fault model excludes, so we leave its data intact.
+    pub(crate) fn refuse(&mut self, world: &mut World, id: u16, delay: Duration) -> Option<()> {
+        let member = world.host(id).member()?;
+        let is_idle = matches!(self.task, None | Some(Task::KeepCopy { .. }));
+        let is_replaceable = self.stable_membership(world)?.voters().count() >= 3
+            && !world.host(id).started_as_sole_voter()
+            && self.is_alive(world, member)
+            && self.can_spare(world, id);
+        if !is_idle || !is_replaceable || world.host(id).is_paused() {
+            return None;
+        }
+
+        let (from, packet) = refusal_as_stale(world, id)?;
+        let is_refused = world.node_mut(id).with_node(|node, now| {
+            node.handle_peer_packet(now, now, from, &packet);
+            node.stale_store().is_some()
+        })?;
+        if is_refused {
+            self.task = Some(Task::RollBack { id, member });
+            self.next_step_at = world.now() + delay;
+        }
+        Some(())
     }
 
     fn has_rolled_back(&self, id: u16) -> bool {
@@ -738,6 +769,32 @@ fn report_unless_refused(world: &mut World, error: &OperatorError) {
             what: format!("a command failed before its timeout: {error}"),
         });
     }
+}
+
+/// Builds the datagram with which a peer would refuse node `id` as a stale store, and returns it
+/// with the peer's address.
+fn refusal_as_stale(world: &World, id: u16) -> Option<(Address, Bytes)> {
+    let node = world.node(id)?;
+    let stored = world.host(id).volume().stored()?;
+    let (peer, address) = stored.peers.iter().find_map(|peer| {
+        let member = node.membership().get(peer.member)?;
+        Some((peer, member.addresses.peers))
+    })?;
+    let (_, peer_boot_id) = stored.boot_ids.iter().find(|(id, _)| *id == peer.member)?;
+
+    let envelope = Envelope {
+        cluster: node.cluster(),
+        process: peer.process,
+        stored: peer.stored,
+        ..Envelope::new(world.config().node.group, peer.member, *peer_boot_id, 0)
+    };
+    let refused = Message::Refused(Refused {
+        reason: Refusal::StaleStore,
+        boot_id: world.host(id).stored_identity()?.boot_id,
+        process: stored.starts.iter().last()?.process,
+        stored: stored.number + 1,
+    });
+    Some((address, internal_packets(&refused.emit(&envelope)).pop()?))
 }
 
 /// Returns the latest write batch of node `id` that all other members have recorded on disk.

@@ -14,8 +14,8 @@ pub struct DiskOptions {
     pub storage: StorageConfig,
     /// Nodes crash between file operations, or in the middle of a write.
     pub file_crashes: bool,
-    /// Nodes fall behind, and crash while storing a received snapshot.
-    pub install_crashes: bool,
+    /// Nodes keep few entries in memory, so that followers need the WAL or a snapshot.
+    pub evicts_early: bool,
     /// All nodes lose power together.
     pub blackouts: bool,
     /// Single machines lose power. See [`Options::loses_power`](super::Options::loses_power).
@@ -48,7 +48,7 @@ impl DiskOptions {
                 is_small: sampler.chance("small disks", small_disk_share),
             },
             file_crashes: sampler.chance("file crashes", 0.6),
-            install_crashes: sampler.chance("install crashes", 0.4),
+            evicts_early: sampler.chance("install crashes", 0.4),
             blackouts: sampler.chance("blackouts", 0.3),
             power_losses: sampler.chance("power losses", 0.8),
             failures: sampler.chance("disk faults", 0.3),
@@ -93,11 +93,10 @@ impl DiskOptions {
         writeln!(
             f,
             "files      {size}durability {durability}, segments of {} B, in place {}, crashes at \
-             changes {}, installs {}, starts {}",
+             changes {}, starts {}",
             self.storage.segment_bytes,
             self.storage.overwrites_in_place,
             self.file_crashes,
-            self.install_crashes,
             self.storage.start_crashes
         )
     }

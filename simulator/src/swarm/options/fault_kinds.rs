@@ -64,8 +64,6 @@ fault_kinds! {
     Crash { name: "crash", every: 3, lasts: 2 },
     /// A durable node crashes between two file operations, and restarts immediately.
     FileCrash { name: "filecrash", every: 3, lasts: 0 },
-    /// A durable node is cut off until it needs a snapshot, and crashes while storing it.
-    InstallCrash { name: "installcrash", every: 3, lasts: 3 },
     /// A file sync fails, so its node stops and restarts.
     FailedSync { name: "failedsync", every: 6, lasts: 2 },
     /// All durable nodes lose power together.
@@ -122,6 +120,30 @@ fault_kinds! {
     Setting { name: "setting", every: 2, lasts: 0 },
     /// The next write damages a replica's state.
     DamagedState { name: "damagedstate", every: 2, lasts: 0 },
+    /// Waits for a critical moment, and then strikes with other faults.
+    Ambush { name: "ambush", every: 2, lasts: 0 },
+    /// A node is cut off from the others, in one direction or both. Only ambushes use this kind and
+    /// the following ones, up to `Refusal`.
+    Cut { name: "cut", every: 0, lasts: 0 },
+    /// A node is cut off until it needs a snapshot.
+    Lag { name: "lag", every: 0, lasts: 0 },
+    /// A durable node is killed immediately, which may cut its power too, and restarts.
+    Reboot { name: "reboot", every: 0, lasts: 0 },
+    /// A node's WAL syncs don't complete.
+    DiskHang { name: "diskhang", every: 0, lasts: 0 },
+    /// A node's snapshot thread hangs.
+    SnapshotHang { name: "snapshothang", every: 0, lasts: 0 },
+    /// A node's service executes nothing.
+    ServiceHang { name: "servicehang", every: 0, lasts: 0 },
+    /// A node gets the datagrams that its peers sent it recently, whether it had missed them or
+    /// not.
+    Echo { name: "echo", every: 0, lasts: 0 },
+    /// The leader is silenced, and only one node can get votes.
+    Election { name: "election", every: 0, lasts: 0 },
+    /// A bit flips in what is now the last entry of a node's log, and the node restarts.
+    RecordRot { name: "recordrot", every: 0, lasts: 0 },
+    /// A member tells a running node that its store is stale.
+    Refusal { name: "refusal", every: 0, lasts: 0 },
     /// A minority is cut off from all other nodes.
     Laggards { name: "laggards", every: 2, lasts: 2 },
     /// A client exceeds its key's permissions, or an operator revokes that key.
@@ -140,7 +162,7 @@ fault_kinds! {
     BitRot { name: "bitrot", every: 2, lasts: 0 },
     /// Duplicate replies reach a client after it has reused their request ids.
     LateReplies { name: "lateanswers", every: 2, lasts: 3 },
-    /// Each node's next snapshot or WAL step of one kind is slow, or a node hangs on startup.
+    /// Each node's next snapshot or WAL step of one kind is slow.
     SlowStep { name: "slowstep", every: 1, lasts: 4 },
     /// All nodes are disconnected for longer than short sessions take to expire.
     Outage { name: "outage", every: 3, lasts: 4 },

@@ -59,17 +59,22 @@ pub use self::upgrade::UpgradeOptions;
 pub use self::workload::WorkloadOptions;
 
 pub(super) use self::limits::RETAINED_MAX;
-pub(super) use self::schedule::random_delay;
+pub(super) use self::schedule::{FAULTS_PER_KIND_MAX, random_delay};
 pub(super) use self::sessions::ENOUGH_FOR_ALL_REPLIES;
 
 use self::random::percent;
-use self::schedule::FAULTS_PER_KIND_MAX;
 use super::terminal::{TERMINALS, TERMINALS_WITH_ARCHIVER};
 use crate::WorldConfig;
 use crate::streams::stream;
 
 /// The smallest group that survives replacing a voter.
 pub(super) const REPLACEABLE_MIN: u16 = 3;
+
+/// Each ambush may prolong the fault phase by a few election timeouts.
+const AMBUSHES_MAX: u32 = 4;
+
+/// The longest in-memory log that an ambush can fill in time for a follower to need a snapshot.
+const OUTRUN_ENTRIES_MAX: usize = 12;
 
 const LISTED_FAULTS_MAX: usize = 12;
 
@@ -429,9 +434,20 @@ impl Options {
             FaultKind::FileCrash => {
                 unlimited_if(self.disks.file_crashes && self.disks.is_durable())
             }
-            FaultKind::InstallCrash => {
-                unlimited_if(self.disks.install_crashes && self.disks.is_durable())
-            }
+            FaultKind::Ambush => up_to(
+                AMBUSHES_MAX,
+                self.processes.ambushes && self.cluster.is_replicated(),
+            ),
+            FaultKind::Cut
+            | FaultKind::Lag
+            | FaultKind::Reboot
+            | FaultKind::DiskHang
+            | FaultKind::SnapshotHang
+            | FaultKind::ServiceHang
+            | FaultKind::Echo
+            | FaultKind::Election
+            | FaultKind::RecordRot
+            | FaultKind::Refusal => 0,
             // With `os`, it makes a store stale like a power loss, even if the majority needs it.
             FaultKind::FailedSync => unlimited_if(
                 self.disks.failures && self.disks.is_durable() && self.disks.storage.syncs,
@@ -507,6 +523,33 @@ impl Options {
             FaultKind::Squeeze => {
                 unlimited_if(self.disks.storage.is_small && self.disks.is_durable())
             }
+        }
+    }
+
+    /// Returns whether an ambush may use faults of this kind.
+    pub(super) fn may_aim(&self, kind: FaultKind) -> bool {
+        let is_durable = self.disks.is_durable();
+        let survives_a_node = self.cluster.nodes >= REPLACEABLE_MIN;
+        match kind {
+            FaultKind::Cut
+            | FaultKind::SnapshotHang
+            | FaultKind::ServiceHang
+            | FaultKind::Echo
+            | FaultKind::Pause
+            | FaultKind::Snapshot
+            | FaultKind::Transfer => true,
+            FaultKind::Reboot | FaultKind::FileCrash | FaultKind::DiskHang => is_durable,
+            FaultKind::Election => self.cluster.nodes > 1,
+            FaultKind::Lag => survives_a_node && self.log_entries_max() <= OUTRUN_ENTRIES_MAX,
+            FaultKind::Tail => {
+                survives_a_node && is_durable && self.log_entries_max() <= RETAINED_MAX
+            }
+            // A skip needs the entries from before the panic.
+            FaultKind::RecordRot => is_durable && self.cluster.nodes > 1 && !self.panics(),
+            // The node has to rejoin as a new incarnation.
+            FaultKind::Refusal => is_durable && survives_a_node && self.changes_members(),
+            // Other options rely on the absence of the remaining kinds, or limit their number.
+            _ => self.faults_max(kind) == FAULTS_PER_KIND_MAX,
         }
     }
 
@@ -643,10 +686,9 @@ impl Options {
         self.cluster.cluster_ids && self.sessionless_clients() == 0
     }
 
-    /// Returns how many entries nodes keep in memory. Runs with install crashes keep few, so that
-    /// followers need snapshots.
+    /// Returns how many entries nodes keep in memory.
     pub fn log_entries_max(&self) -> usize {
-        if self.disks.install_crashes && self.disks.is_durable() && !self.panics() {
+        if self.disks.evicts_early && self.disks.is_durable() && !self.panics() {
             self.limits.retained_entries_max.min(RETAINED_MAX)
         } else {
             self.limits.retained_entries_max
@@ -740,6 +782,7 @@ impl Options {
             ("small-windows", self.limits.small_windows),
             ("few-rids", self.clients.few_rids.is_some()),
             ("slow-steps", self.processes.slow_steps),
+            ("ambushes", self.faults_max(FaultKind::Ambush) > 0),
             ("outages", self.outage_min().is_some()),
             ("tails", self.partitions.tails),
             ("leaps", self.has_leaps()),

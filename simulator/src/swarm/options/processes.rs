@@ -17,8 +17,10 @@ pub struct ProcessOptions {
     pub crashes: bool,
     /// Nodes are paused.
     pub pauses: bool,
-    /// Snapshot steps, WAL reads, node starts and client applications are sometimes slow.
+    /// Snapshot steps, WAL reads and client applications are sometimes slow.
     pub slow_steps: bool,
+    /// Faults are aimed at critical moments, such as the installation of a snapshot.
+    pub ambushes: bool,
     /// How reliably nodes detect that a peer has exited.
     pub exit_detection: ExitDetectionConfig,
     /// Connections break although both processes are alive.
@@ -50,6 +52,7 @@ impl ProcessOptions {
             crashes: sampler.chance("crashes", 0.7),
             pauses: sampler.chance("pauses", 0.4),
             slow_steps: sampler.chance("slow steps", if needs_snapshots { 0.5 } else { 0.1 }),
+            ambushes: sampler.chance("ambushes", 0.7),
             exit_detection: ExitDetectionConfig {
                 late: sampler.share("late ends", 1.0),
                 never: sampler.share("unknown ends", 1.0),

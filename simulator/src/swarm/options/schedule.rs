@@ -13,7 +13,7 @@ use rand::rngs::SmallRng;
 use super::fault_kinds::{FaultId, LastingFault};
 use super::random::Sampler;
 
-pub(super) const FAULTS_PER_KIND_MAX: u32 = 1_000;
+pub(crate) const FAULTS_PER_KIND_MAX: u32 = 1_000;
 
 /// Duration and pace of the fault phase.
 #[derive(Clone, PartialEq, Debug)]

@@ -277,9 +277,8 @@ fn run_faults(
 ) {
     let mut neighbour = Neighbour::start(options);
     let mut quota = QuotaOperator::start(options);
-    let end = injector.end();
 
-    while world.now() < end && is_clean(world, workload, watch) {
+    while world.now() < injector.end() && is_clean(world, workload, watch) {
         if let Some(neighbour) = &mut neighbour {
             neighbour.act(world);
         }
@@ -290,14 +289,23 @@ fn run_faults(
         if injector.take_burst() {
             workload.burst(options, world);
         }
+        if injector.take_top_up() {
+            workload.top_up();
+        }
         workload.act(options, world);
         workload.read_locally(world);
 
-        let next = end
+        let next = injector
+            .end()
             .min(injector.next_change_at())
             .min(workload.next_action_at())
-            .min(world.now() + POLL_INTERVAL);
-        advance(world, next);
+            .min(world.now() + POLL_INTERVAL)
+            .max(world.now() + Duration::from_nanos(1));
+        // Like `advance`, but an ambush must see every step.
+        while !injector.spring_ambushes(options, world)
+            && world.step(next)
+            && !world.clients().has_completions()
+        {}
     }
 }
 

@@ -151,7 +151,56 @@ pub const STATES: &[(&str, &str)] = &[
     ),
     ("crashes during a start", "starts_crashed"),
     ("slow snapshot or WAL steps", "slow_steps"),
-    ("slow starts", "slow_starts"),
+    ("ambushes: a node starts", "ambushes_at_start"),
+    ("ambushes: a node replays its log", "ambushes_at_replay"),
+    ("ambushes: a node repairs its data", "ambushes_at_repair"),
+    ("ambushes: a node syncs new entries", "ambushes_at_sync"),
+    (
+        "ambushes: a node writes a snapshot or checkpoint",
+        "ambushes_at_snapshot",
+    ),
+    (
+        "ambushes: a node reads its WAL or snapshot",
+        "ambushes_at_read",
+    ),
+    (
+        "ambushes: a node receives a snapshot",
+        "ambushes_at_download",
+    ),
+    (
+        "ambushes: a node verifies a received snapshot",
+        "ambushes_at_verification",
+    ),
+    (
+        "ambushes: a node installs a snapshot",
+        "ambushes_at_install",
+    ),
+    (
+        "ambushes: a node logs a new version",
+        "ambushes_at_version_change",
+    ),
+    (
+        "ambushes: a node migrates its state",
+        "ambushes_at_migration",
+    ),
+    (
+        "ambushes: a node logs a new membership",
+        "ambushes_at_membership_change",
+    ),
+    (
+        "ambushes: a node learns that it is leaving",
+        "ambushes_at_removal",
+    ),
+    ("ambushes: a node votes", "ambushes_at_vote"),
+    ("ambushes: a node wins an election", "ambushes_at_election"),
+    (
+        "ambushes: a node hands over its leadership",
+        "ambushes_at_handover",
+    ),
+    (
+        "ambushes: a node replaces uncommitted entries",
+        "ambushes_at_truncation",
+    ),
     ("power losses with durability os", "power_losses"),
     ("votes damaged in a copy of the disk", "votes_audited"),
     ("votes damaged before a start", "votes_damaged"),

@@ -30,6 +30,8 @@ const MEAN_CANCEL_DELAY: Duration = Duration::from_millis(5);
 
 const TAIL_OPERATIONS: usize = 48;
 
+const TOP_UP_OPERATIONS: usize = 3;
+
 pub(super) struct Workload {
     plan: Arc<Plan>,
     pub(super) logs: Logs,
@@ -273,6 +275,13 @@ impl Workload {
             self.clients[number].operations_left += 1;
             self.submit(options, world, number, options.workload.think, None);
             world.client_mut(number).drive();
+        }
+    }
+
+    /// Gives a few more operations to the clients that are about to run out of them.
+    pub(super) fn top_up(&mut self) {
+        for client in &mut self.clients {
+            client.operations_left = client.operations_left.max(TOP_UP_OPERATIONS);
         }
     }
 

@@ -7,8 +7,10 @@ use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use hovercraft_core::message::{
-    AppendAck, Armed, ENVELOPE_LEN, Envelope, Installed, Message, NUMBER_MAX, Refusal, Refused,
+    AppendAck, Armed, ENVELOPE_LEN, Envelope, Heartbeat, Installed, Message, NUMBER_MAX, Refusal,
+    Refused,
 };
+use hovercraft_core::snapshot::chunk_checksum;
 use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId};
 use hovercraft_multicast::Role;
 use hovercraft_multicast::aggregator::{Aggregator, Counters};
@@ -55,8 +57,12 @@ impl Imposter {
         (sender, from): (Party, Address),
         packet: &Bytes,
     ) -> checkers::Result {
-        let attempts = self.pick_attempt_count(packet);
+        let mut attempts = self.pick_attempt_count(packet);
         let Some(node) = node else { return Ok(()) };
+        // A joint membership lasts only for a few messages.
+        if node.membership().is_joint() {
+            attempts = ATTEMPTS;
+        }
         let receiver = Party::Node(node.me().node().0);
         let is_from_node = matches!(sender, Party::Node(_));
         if sender == receiver || attempts == 0 || !is_author(sender, packet) {
@@ -74,18 +80,75 @@ impl Imposter {
                 continue;
             };
 
-            let state_before = protected_state(node);
-            let rejected_before = rejected_count(node);
-            node.handle_peer_packet(now, now, invalid.from, &invalid.packet);
-            let went_uncounted = invalid.must_be_counted && rejected_count(node) == rejected_before;
-            if protected_state(node) != state_before || went_uncounted {
-                return Err(Violation::InvalidMessageAccepted {
-                    receiver,
-                    what: invalid.defect,
-                });
-            }
+            expect_rejection(now, node, &invalid)?;
         }
         Ok(())
+    }
+
+    /// Follows a chunk that the node has just accepted with the next chunk of another snapshot.
+    ///
+    /// Any earlier, that chunk would be a valid start of a download.
+    pub(crate) fn attack_download(
+        now: Instant,
+        node: &mut Node,
+        from: Address,
+        accepted: &Bytes,
+    ) -> checkers::Result {
+        let Some((envelope, Message::SnapshotChunk(mut next))) = message(accepted) else {
+            return Ok(());
+        };
+        let number = (next.chunk.number + 1) % next.info.chunks();
+        next.info.id ^= 1;
+        next.chunk.number = number;
+        next.chunk.bytes = vec![0; next.info.chunk_len(number)].into();
+        next.chunk.checksum = chunk_checksum(number, &next.chunk.bytes);
+
+        let Some(packet) = encode_damaged(&envelope, &Message::SnapshotChunk(next), Damage::None)
+        else {
+            return Ok(());
+        };
+        let invalid = InvalidMessage {
+            from,
+            packet,
+            defect: "a chunk of another snapshot",
+            must_be_counted: false,
+        };
+        expect_rejection(now, node, &invalid)
+    }
+
+    /// Follows an Arm that the aggregator has just accepted with a later one from another voter,
+    /// for the same term.
+    ///
+    /// Any earlier, the aggregator couldn't know which of the two is the leader.
+    pub(crate) fn attack_arming(
+        now: Instant,
+        number: u16,
+        core: &mut Aggregator,
+        accepted: &Bytes,
+    ) -> checkers::Result {
+        let Some((mut envelope, Message::Arm(mut arm))) = message(accepted) else {
+            return Ok(());
+        };
+        let mut members = arm.members.iter();
+        let Some(rival) = members.find(|member| member.voter && member.id != envelope.from) else {
+            return Ok(());
+        };
+        let from = rival.address;
+        envelope.from = rival.id;
+        envelope.boot_id = rival.boot_id;
+        arm.request += 1;
+
+        let accepted_before = core.totals().arms_accepted;
+        if let Some(packet) = encode_damaged(&envelope, &Message::Arm(arm), Damage::None) {
+            core.handle_packet(now, from, &packet);
+        }
+        if core.totals().arms_accepted == accepted_before {
+            return Ok(());
+        }
+        Err(Violation::InvalidMessageAccepted {
+            receiver: Party::Aggregator(number),
+            what: "a second leader of the term",
+        })
     }
 
     pub(crate) fn attack_aggregator(
@@ -128,7 +191,7 @@ impl Imposter {
     fn pick_attempt_count(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(
             internal_kind(packet),
-            "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk"
+            "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk" | "located"
         );
         if is_rare || self.rng.random_bool(self.share) {
             ATTEMPTS
@@ -143,6 +206,20 @@ struct InvalidMessage {
     packet: Bytes,
     defect: &'static str,
     must_be_counted: bool,
+}
+
+fn expect_rejection(now: Instant, node: &mut Node, invalid: &InvalidMessage) -> checkers::Result {
+    let state_before = protected_state(node);
+    let rejected_before = rejected_count(node);
+    node.handle_peer_packet(now, now, invalid.from, &invalid.packet);
+    let went_uncounted = invalid.must_be_counted && rejected_count(node) == rejected_before;
+    if protected_state(node) != state_before || went_uncounted {
+        return Err(Violation::InvalidMessageAccepted {
+            receiver: Party::Node(node.me().node().0),
+            what: invalid.defect,
+        });
+    }
+    Ok(())
 }
 
 /// Only if `sender` wrote the message itself is a changed copy sure to be invalid.
@@ -185,7 +262,7 @@ fn forge_for_node(
     let mut source = from;
     let mut damage = Damage::None;
     let mut is_counted = true;
-    let defect = match rng.random_range(0..23) {
+    let defect = match rng.random_range(0..27) {
         0 => {
             envelope.term = NUMBER_MAX;
             "a term beyond the limit"
@@ -359,6 +436,39 @@ fn forge_for_node(
             envelope.term = node.consensus().term();
             message = Message::TimeoutNow;
             "a TimeoutNow from a node that does not lead"
+        }
+        23 if is_from_node && node.consensus().is_leader() => {
+            envelope.term = node.consensus().term();
+            message = Message::Heartbeat(Heartbeat {
+                is_copy: false,
+                is_optional: false,
+                last: node.consensus().log().last(),
+                commit: node.consensus().commit(),
+                time: Instant::ZERO,
+            });
+            "a second leader of the term"
+        }
+        24 if matches!(message, Message::AggCommit(_)) => {
+            envelope.term = node.consensus().term() + 1;
+            "a later term, which only a member can announce"
+        }
+        25 if node.consensus().is_leader() => {
+            let Message::AggCommit(commit) = &mut message else {
+                return None;
+            };
+            commit.members.retain(|member| member.id != node.me());
+            commit.members.truncate(1);
+            commit.members.first_mut()?.matched = node.consensus().log().last() + 1;
+            is_counted = false;
+            "an aggregated acknowledgement beyond the leader's log"
+        }
+        // A leader doesn't arm the aggregator during a change, so it has no arm id to match.
+        26 if node.membership().is_joint() && !node.consensus().is_leader() => {
+            let Message::AggCommit(commit) = &mut message else {
+                return None;
+            };
+            commit.epoch = node.membership().epoch;
+            "the epoch of a joint membership"
         }
         _ => return None,
     };
@@ -538,7 +648,9 @@ fn protected_state(node: &Node) -> [u64; 15] {
         counters.acks_received - counters.acks_ignored_beyond_log,
         counters.snapshot_chunks_received,
         counters.aggregator_arms_confirmed,
-        counters.agg_commits_received,
+        counters
+            .agg_commits_received
+            .wrapping_sub(counters.agg_commit_indexes_ignored_beyond_log),
         counters.bodies_fetched,
         counters.elections_started,
         counters.snapshots_received,

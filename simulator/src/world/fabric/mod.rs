@@ -2,7 +2,7 @@
 
 mod eavesdropper;
 pub(super) mod handle;
-mod imposter;
+pub(super) mod imposter;
 pub(super) mod nat;
 mod outside;
 pub(super) mod path;

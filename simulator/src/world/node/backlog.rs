@@ -15,10 +15,23 @@ pub(super) struct PeerExit {
     pub(super) boot_id: u64,
 }
 
-/// A node's unread datagrams, and the local signals deferred while it's paused.
+/// A thread of a node's process that can hang while the network thread keeps running.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NodeThread {
+    /// Writes and syncs the WAL.
+    Disk,
+    /// Writes, reads and verifies snapshots, and reads the WAL.
+    Snapshots,
+    /// Runs the applier.
+    Service,
+}
+
+/// A node's unread datagrams, and the local signals deferred while it's paused or a thread hangs.
 #[derive(Default)]
 pub(super) struct Backlog {
     is_paused: bool,
+    /// Indexed by [`NodeThread`]. A hang outlasts the process, so that it can hit a replay.
+    hangs: [bool; 3],
     sockets: Sockets<(Datagram, Instant)>,
     is_reading: bool,
     /// When the CPU finishes the last batch, and so the earliest start of the next read.
@@ -43,8 +56,18 @@ impl Backlog {
         take(&mut self.is_paused)
     }
 
+    pub(super) fn hangs(&self, thread: NodeThread) -> bool {
+        self.hangs[thread as usize]
+    }
+
+    /// Returns whether that is a change.
+    pub(super) fn set_hangs(&mut self, thread: NodeThread, hangs: bool) -> bool {
+        std::mem::replace(&mut self.hangs[thread as usize], hangs) != hangs
+    }
+
     pub(super) fn clear(&mut self) {
         *self = Self {
+            hangs: self.hangs,
             generation: self.generation + 1,
             ..Self::default()
         };
@@ -107,10 +130,13 @@ impl Backlog {
 
     /// Returns whether `notice` was deferred.
     pub(super) fn defer(&mut self, notice: StorageCompletion) -> bool {
-        if self.is_paused {
-            self.deferred_notices[notice as usize] = true;
-        }
-        self.is_paused
+        let thread = match notice {
+            StorageCompletion::Synced => NodeThread::Disk,
+            StorageCompletion::SnapshotStoreDone => NodeThread::Snapshots,
+        };
+        let is_deferred = self.is_paused || self.hangs(thread);
+        self.deferred_notices[notice as usize] |= is_deferred;
+        is_deferred
     }
 
     pub(super) fn take_deferred(&mut self, notice: StorageCompletion) -> bool {

@@ -13,6 +13,7 @@ use crate::event::EventKind;
 use crate::flight::{Party, message};
 use crate::world::context::Context;
 use crate::world::datagram::Datagram;
+use crate::world::fabric::imposter::Imposter;
 use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 use crate::world::time::event_queue::StorageCompletion;
@@ -92,7 +93,18 @@ impl<'a> Driver<'a> {
             let verdict = imposter.attack_node(local, host.node_mut(), origin, &datagram.packet);
             self.cx.record_verdict(verdict);
         }
+
+        let chunks = |host: &Host| Some(host.node()?.counters().snapshot_chunks_received);
+        let chunks_before = chunks(host);
         self.cx.record_verdict(host.receive(now, arrived, datagram));
+        let local = host.timer().local(now);
+        if self.fabric.imposter_mut().is_some()
+            && chunks(host) > chunks_before
+            && let Some(node) = host.node_mut()
+        {
+            let verdict = Imposter::attack_download(local, node, datagram.source, &datagram.packet);
+            self.cx.record_verdict(verdict);
+        }
     }
 
     /// Handles the node's outputs and schedules its next timeout.

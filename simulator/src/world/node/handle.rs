@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use super::backlog::NodeThread;
 use super::driver::{Driver, Next};
 use super::hosts::Nodes;
 use super::launcher::Launcher;
@@ -167,6 +168,35 @@ impl<'a> NodeMut<'a> {
         }
         self.cx.record(EventKind::Resumed(id));
 
+        self.end_deferred_work();
+        self.begin_read();
+        for exit in self.nodes[id].backlog().take_exits() {
+            self.notify_exit(exit.member, exit.boot_id);
+        }
+        self.wake();
+    }
+
+    /// Makes a thread of this process and its successors hang, or lets it continue.
+    pub fn set_hangs(&mut self, thread: NodeThread, hangs: bool) {
+        if self.nodes[self.id].backlog().set_hangs(thread, hangs) {
+            self.cx.record(EventKind::Start(
+                self.id,
+                match (thread, hangs) {
+                    (NodeThread::Disk, true) => "has a hanging disk",
+                    (NodeThread::Snapshots, true) => "has a hanging snapshot thread",
+                    (NodeThread::Service, true) => "has a hanging service",
+                    (NodeThread::Disk, false) => "has a working disk again",
+                    (NodeThread::Snapshots, false) => "has a working snapshot thread again",
+                    (NodeThread::Service, false) => "has a working service again",
+                },
+            ));
+            self.end_deferred_work();
+            self.wake();
+        }
+    }
+
+    fn end_deferred_work(&mut self) {
+        let id = self.id;
         for notice in [
             StorageCompletion::Synced,
             StorageCompletion::SnapshotStoreDone,
@@ -175,11 +205,6 @@ impl<'a> NodeMut<'a> {
                 self.end_storage_work(self.nodes[id].process_count(), notice);
             }
         }
-        self.begin_read();
-        for exit in self.nodes[id].backlog().take_exits() {
-            self.notify_exit(exit.member, exit.boot_id);
-        }
-        self.wake();
     }
 
     /// Breaks the connection to a running `peer`, so that this node believes it has exited.

@@ -20,7 +20,7 @@ use r2p2_seal::WallTime;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, NodeThread};
 use super::process::{DrainEnd, DrainedOutputs, Process, Shadows};
 use super::starter::{Launch, StartupProcess};
 use super::startup_files::StartupFiles;
@@ -81,6 +81,8 @@ pub struct Host {
     timer: Timer,
     volume: Volume,
     was_rolled_back: bool,
+    /// The last entry in the WAL when the process started.
+    replay_end: LogIndex,
     skipped_time: Duration,
     settings: HostSettings,
     /// Outputs left before a planned crash.
@@ -145,6 +147,7 @@ impl Host {
             timer: Timer::default(),
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             was_rolled_back: false,
+            replay_end: 0,
             skipped_time: Duration::ZERO,
             settings: HostSettings {
                 may_halt: world.may_halt,
@@ -169,6 +172,15 @@ impl Host {
     /// The running node's core.
     pub fn node(&self) -> Option<&Node> {
         self.process.as_ref().map(Process::node)
+    }
+
+    pub(crate) fn applier(&self) -> Option<&Applier> {
+        self.process.as_ref().map(Process::applier)
+    }
+
+    /// The last executed entry, unless the node has executed all that it found at its start.
+    pub(crate) fn replayed_up_to(&self) -> Option<LogIndex> {
+        Some(self.applier()?.applied()).filter(|applied| *applied < self.replay_end)
     }
 
     /// Why the node exited on its own, if it did.
@@ -333,7 +345,7 @@ impl Host {
         &mut self.timer
     }
 
-    pub(super) fn process_count(&self) -> u64 {
+    pub(crate) fn process_count(&self) -> u64 {
         self.process_count
     }
 
@@ -506,6 +518,7 @@ impl Host {
                 .is_some_and(|stored| !stored.may_have_lost_writes);
         let stored = loaded.unwrap_or_default();
         let has_data = stored != Stored::default();
+        self.replay_end = stored.log.last();
 
         let settings = self.replicated_settings(world, program);
         let service = program.make(self.id);
@@ -829,6 +842,7 @@ impl Host {
 
         process.set_slow_read_time(self.settings.slow_read_time);
         process.set_blocking_read_time(self.settings.blocking_read_time);
+        process.set_service_hangs(self.backlog.hangs(NodeThread::Service));
         drained.record_verdict(process.observe(now));
         if let Err(error) = idle_work {
             process.node_mut().handle_storage_error(error);

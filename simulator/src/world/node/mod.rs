@@ -3,7 +3,7 @@
 //! [`NodeMut`](handle::NodeMut) feeds input to a host. Outputs are handled by `Launcher` during
 //! startup, and by `Driver` afterwards.
 
-mod backlog;
+pub(super) mod backlog;
 pub(super) mod disk;
 mod driver;
 pub(super) mod exits;

@@ -369,6 +369,10 @@ impl Process {
         self.thread.set_read_time(time);
     }
 
+    pub(super) fn set_service_hangs(&mut self, hangs: bool) {
+        self.thread.set_hangs(hangs);
+    }
+
     pub(super) fn set_slow_read_time(&mut self, time: Duration) {
         self.slow_read_time = time;
     }

@@ -14,6 +14,7 @@ pub(super) struct ServiceThread {
     idle_since: Instant,
     /// Extra time for each read. A change also affects the read that is running.
     read_time: Duration,
+    hangs: bool,
 }
 
 pub(super) struct QueuedWork {
@@ -67,7 +68,8 @@ impl ServiceThread {
     ) -> Option<Work> {
         let has_slow_reads = !self.read_time.is_zero();
         let is_slow_read = has_slow_reads && read_of(&work, me).is_some();
-        if service_time.is_zero() && delay.is_zero() && !is_slow_read && self.queue.is_empty() {
+        let is_instant = service_time.is_zero() && delay.is_zero() && !is_slow_read;
+        if is_instant && !self.hangs && self.queue.is_empty() {
             return Some(work);
         }
 
@@ -101,6 +103,10 @@ impl ServiceThread {
         self.read_time = time;
     }
 
+    pub(super) fn set_hangs(&mut self, hangs: bool) {
+        self.hangs = hangs;
+    }
+
     /// The read whose time is passing. The applier gets it only at the end of that time.
     pub(super) fn running_read(&self) -> Option<&RequestHead> {
         self.queue.front()?.pace.read.as_ref()
@@ -121,7 +127,7 @@ impl ServiceThread {
     }
 
     pub(super) fn next_finish_at(&self) -> Instant {
-        let Some(oldest) = self.queue.front() else {
+        let Some(oldest) = self.queue.front().filter(|_| !self.hangs) else {
             return Instant::FAR_FUTURE;
         };
         let started_at = self.idle_since.max(oldest.pace.arrived_at);

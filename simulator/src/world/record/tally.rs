@@ -42,14 +42,13 @@ const START_COUNTERS: [&str; 6] = [
     "restarts_for_damage",
 ];
 
-const RARE_COUNTERS: [&str; 12] = [
+const RARE_COUNTERS: [&str; 11] = [
     "late_commands",
     "volumes_returned",
     "feedback_refused",
     "restarts_for_space",
     "disks_freed_by_operator",
     "outages",
-    "slow_starts",
     "power_losses",
     "votes_lost",
     "replies_held_back",
@@ -79,6 +78,11 @@ impl Tally {
         Self {
             totals: names.into_iter().map(|name| (name, 0)).collect(),
         }
+    }
+
+    /// Makes reports list a counter even if it stays 0.
+    pub(crate) fn register(&mut self, name: &'static str) {
+        self.totals.entry(name).or_default();
     }
 
     /// Increments a counter.

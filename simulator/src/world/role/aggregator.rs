@@ -11,6 +11,7 @@ use crate::flight::Party;
 use crate::streams::stream;
 use crate::world::context::Context;
 use crate::world::datagram::Datagram;
+use crate::world::fabric::imposter::Imposter;
 use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 use crate::world::record::tally;
@@ -131,7 +132,12 @@ impl<'a> AggregatorMut<'a> {
         if self.cx.party_at(from) != Party::Raw {
             self.cx.checkers[0].on_aggregator_receive(self.number, &packet);
         }
+        let arms_before = core.totals().arms_accepted;
         core.handle_packet(local, from, &packet);
+        if self.fabric.imposter_mut().is_some() && core.totals().arms_accepted > arms_before {
+            let verdict = Imposter::attack_arming(local, self.number, core, &packet);
+            self.cx.record_verdict(verdict);
+        }
     }
 
     /// Checks and sends the core's outputs, and schedules its next timeout.

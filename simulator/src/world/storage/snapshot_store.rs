@@ -255,6 +255,10 @@ impl SnapshotStore {
         self.seal_delay = delay;
     }
 
+    pub(super) fn current_step(&self) -> Option<Step> {
+        self.jobs.front()?.step()
+    }
+
     pub(super) fn is_sealing(&self) -> bool {
         matches!(self.jobs.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
     }

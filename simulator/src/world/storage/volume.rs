@@ -1,5 +1,4 @@
 use std::fmt;
-use std::ops::Range;
 use std::time::Duration;
 
 use hovercraft_core::file_system::Access;
@@ -30,9 +29,6 @@ use crate::world::record::tally::CounterTotals;
 
 /// A killed process makes fewer than this many further file changes.
 const LAST_CHANGES_MAX: u32 = 8;
-/// File changes before an injected crash during a snapshot, covering the steps from syncing its
-/// file to recording it in the WAL.
-const SNAPSHOT_CHANGES: Range<u32> = 2..9;
 
 /// How many syncs after a new term or vote it may be damaged. Any later, and the WAL's summaries
 /// and the registers would hold copies of it.
@@ -43,8 +39,6 @@ const VOTE_SYNCS_MAX: u32 = 6;
 pub enum DiskTrap {
     /// Crash after this many file changes, possibly mid-write.
     Crash(u32),
-    /// Crash while storing the next snapshot taken, or soon after.
-    CrashAtTake,
     /// Fail the next sync, discarding some of the file's unsynced data.
     FailedSync,
 }
@@ -70,7 +64,6 @@ pub struct Volume {
     rng: SmallRng,
     is_snapshot_store_full: bool,
     trap: Option<DiskTrap>,
-    crashes_at_install: bool,
     corrupt_after_start: Option<u64>,
     should_corrupt_at_seal: bool,
     should_corrupt_vote: bool,
@@ -117,7 +110,6 @@ impl Volume {
             rng,
             is_snapshot_store_full: false,
             trap: None,
-            crashes_at_install: false,
             corrupt_after_start: None,
             should_corrupt_at_seal: false,
             should_corrupt_vote: false,
@@ -296,16 +288,10 @@ impl Volume {
         }
 
         self.trap = Some(trap);
-        drive.disk().set_trap(match trap {
-            DiskTrap::Crash(changes) => Some((Trap::Crash, changes)),
-            DiskTrap::FailedSync => Some((Trap::FailedSync, 0)),
-            DiskTrap::CrashAtTake => None,
-        });
-    }
-
-    /// Crashes the process that receives the next snapshot while storing it, or soon after.
-    pub fn crash_at_install(&mut self) {
-        self.crashes_at_install = true;
+        drive.disk().set_trap(Some(match trap {
+            DiskTrap::Crash(changes) => (Trap::Crash, changes),
+            DiskTrap::FailedSync => (Trap::FailedSync, 0),
+        }));
     }
 
     pub(crate) fn take_trapped(&mut self) -> bool {
@@ -378,6 +364,11 @@ impl Volume {
         self.snapshot_store.set_seal_delay(delay);
     }
 
+    /// What the snapshot thread is working on.
+    pub(crate) fn current_step(&self) -> Option<Step> {
+        self.snapshot_store.current_step()
+    }
+
     pub(crate) fn sealing_index(&self) -> Option<LogIndex> {
         self.snapshot_store.sealed_index()
     }
@@ -391,7 +382,6 @@ impl Volume {
 
     pub(crate) fn disarm_traps(&mut self) {
         self.trap = None;
-        self.crashes_at_install = false;
         self.should_corrupt_vote = false;
         self.should_corrupt_at_seal = false;
         if let Some(drive) = &self.drive {
@@ -405,7 +395,6 @@ impl Volume {
                 slow_steps: self.counters.slow_steps + self.snapshot_store.delays_applied(),
                 ..self.counters
             },
-            crashes_at_install: self.crashes_at_install,
             ..Self::new(world, self.node.0, starts, self.node.0.into())
         };
     }
@@ -698,13 +687,6 @@ impl Volume {
             (Some(drive), Some(thread)) => {
                 if is_sealing && std::mem::take(&mut self.should_corrupt_at_seal) {
                     drive.flip_received();
-                }
-                let should_crash = (is_taking && self.trap == Some(DiskTrap::CrashAtTake))
-                    || (is_sealing && std::mem::take(&mut self.crashes_at_install));
-                if should_crash {
-                    let changes = self.rng.random_range(SNAPSHOT_CHANGES);
-                    self.trap = Some(DiskTrap::Crash(changes));
-                    drive.disk().set_trap(Some((Trap::Crash, changes)));
                 }
 
                 let mut run_job = || snapshot_store.finish_job(thread.wal());
