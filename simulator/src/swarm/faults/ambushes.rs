@@ -2,12 +2,13 @@
 //! docs/internals/simulation/faults.md#ambushes.
 //!
 //! Verifying a snapshot takes a millisecond, so a fault at a random time almost never hits it. An
-//! *ambush* picks a moment, brings it about with *lead-up* faults, and then *strikes* with a few
-//! more. Both are ordinary faults, which the injector starts and ends as usual.
+//! *ambush* picks a moment, waits for it, and then *strikes* with a few faults. If the moment hasn't
+//! come when the scheduled faults end, the ambush brings it about with *lead-up* faults. Both are
+//! ordinary faults, which the injector starts and ends as usual.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
+use hovercraft_core::LogIndex;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -75,20 +76,32 @@ pub(super) enum Order {
 
 #[derive(Debug, Default)]
 pub(super) struct Ambushes {
-    /// Lead-ups take turns, because two at once would often cost the group its majority.
-    queued: VecDeque<Fault>,
     waiting: Vec<Ambush>,
+    /// Set once the scheduled faults are over. Before that, they would spoil most lead-ups.
+    may_lead_up: bool,
+    recovery: Option<Recovery>,
     /// When the last strike ends.
     strikes_end: Instant,
+}
+
+/// The wait for a healthy cluster that precedes each lead-up.
+#[derive(Debug)]
+struct Recovery {
+    deadline: Instant,
+    /// The end of the first leader's log, which all running members must execute.
+    target: Option<LogIndex>,
 }
 
 #[derive(Debug)]
 struct Ambush {
     id: FaultId,
     rng: SmallRng,
+    moment: &'static CriticalMoment,
+    /// Empty once the lead-up has started or become unnecessary.
+    planned_lead_up: &'static [FaultKind],
+    active_lead_up: Vec<FaultId>,
     watches: Vec<Watch>,
-    lead_up: Vec<FaultId>,
-    /// `None` if the ambush only waits for as long as the fault phase lasts anyway.
+    /// Set by a lead-up or a strike. Until then, the ambush waits as long as the fault phase lasts.
     deadline: Option<Instant>,
     fault_count: u32,
 }
@@ -110,26 +123,53 @@ impl Ambushes {
         Self::default()
     }
 
-    pub(super) fn enqueue(&mut self, fault: Fault) {
-        self.queued.push_back(fault);
+    /// Plans the ambush `fault`, unless the run has no moment to wait for.
+    pub(super) fn add(&mut self, options: &Options, world: &World, fault: Fault) -> Option<()> {
+        let mut rng = SmallRng::seed_from_u64(fault.seed);
+        let moment = *possible_moments(options)
+            .choose_weighted(&mut rng, |moment| moment.weight())
+            .ok()?;
+        let mut ambush = Ambush {
+            id: fault.id,
+            planned_lead_up: moment.pick_lead_up(options, &mut rng),
+            rng,
+            moment,
+            active_lead_up: Vec::new(),
+            watches: Vec::new(),
+            deadline: None,
+            fault_count: 0,
+        };
+        // A second fault in the lead-up changes what the moment is like, so it's worth waiting for.
+        if ambush.planned_lead_up.len() < 2 {
+            ambush.watch_all_nodes(world);
+        }
+        self.waiting.push(ambush);
+        Some(())
     }
 
     /// Returns how long the fault phase must last for the ambushes to finish.
     pub(super) fn end(&self) -> Instant {
-        let has_deadline = |ambush: &Ambush| ambush.deadline.is_some();
-        if !self.queued.is_empty() || self.waiting.iter().any(has_deadline) {
+        let is_busy =
+            |ambush: &Ambush| ambush.deadline.is_some() || !ambush.planned_lead_up.is_empty();
+        if self.waiting.iter().any(is_busy) {
             Instant::FAR_FUTURE
         } else {
             self.strikes_end
         }
     }
 
-    pub(super) fn heal(&mut self) {
-        *self = Self::default();
+    /// Lets the lead-ups begin, and returns `false` if that isn't news.
+    pub(super) fn allow_lead_ups(&mut self) -> bool {
+        !std::mem::replace(&mut self.may_lead_up, true)
     }
 
-    /// Strikes where a moment has come, and prepares the next ambush. Call this after every step of
-    /// the world, because some moments end with the next one.
+    pub(super) fn heal(&mut self) {
+        self.waiting.clear();
+        self.may_lead_up = true;
+    }
+
+    /// Strikes where a moment has come, and starts the next lead-up when it's due. Call this after
+    /// every step of the world, because some moments end with the next one.
     pub(super) fn poll(&mut self, options: &Options, world: &mut World) -> Vec<Order> {
         let mut orders = Vec::new();
         self.waiting
@@ -140,57 +180,79 @@ impl Ambushes {
             }
         }
 
-        if self.waiting.iter().all(|ambush| ambush.lead_up.is_empty())
-            && let Some(fault) = self.queued.pop_front()
-        {
-            self.waiting
-                .extend(Ambush::prepare(fault, options, world, &mut orders));
+        // Lead-ups take turns, because two at once would often cost the group its majority.
+        let is_quiet = self.may_lead_up
+            && world.now() >= self.strikes_end
+            && self.waiting.iter().all(|it| it.active_lead_up.is_empty());
+        let mut waiting = self.waiting.iter_mut();
+        let next = waiting.find(|ambush| !ambush.planned_lead_up.is_empty());
+        let Some(next) = next.filter(|_| is_quiet) else {
+            self.recovery = None;
+            return orders;
+        };
+
+        let recovery = self.recovery.get_or_insert(Recovery {
+            deadline: world.now() + options.cluster.tick * PATIENCE_TICKS,
+            target: None,
+        });
+        if recovery.is_complete(world) {
+            next.lead_up(options, world, &mut orders);
+        } else if world.now() >= recovery.deadline {
+            // The cluster may be stuck. More faults could free it, and so hide the bug.
+            self.waiting.clear();
         }
         orders
     }
 }
 
-impl Ambush {
-    /// Picks a moment and orders its lead-up. Returns `None` if the run has no moment to wait for.
-    fn prepare(
-        fault: Fault,
-        options: &Options,
-        world: &World,
-        orders: &mut Vec<Order>,
-    ) -> Option<Self> {
-        let mut rng = SmallRng::seed_from_u64(fault.seed);
-        let moment = *possible_moments(options).choose(&mut rng)?;
-        let lead_up = moment.pick_lead_up(options, &mut rng);
-        let any_node = *world.running().choose(&mut rng)?;
-        // These faults leave their mark on the leader, so a thread that hangs must be its thread.
-        let is_for_leader = lead_up.contains(&FaultKind::Election) || rng.random_bool(0.4);
-        let node = world.leader().filter(|_| is_for_leader).unwrap_or(any_node);
-
-        let tick = options.cluster.tick;
-        let mut ambush = Self {
-            id: fault.id,
-            rng,
-            watches: (1..=world.hosts())
-                .map(|node| Watch::new(moment, node, world))
-                .collect(),
-            lead_up: Vec::new(),
-            deadline: (!lead_up.is_empty()).then(|| world.now() + tick * PATIENCE_TICKS),
-            fault_count: 0,
+impl Recovery {
+    fn is_complete(&mut self, world: &World) -> bool {
+        let Some(leader) = world.nodes().leading_node() else {
+            return false;
         };
+        let last = leader.consensus().log().last();
+        let target = last.min(*self.target.get_or_insert(last));
+        let mut members = leader.membership().members.keys();
+        leader.cluster().is_complete()
+            && members.all(|id| {
+                world
+                    .node(id.node().0)
+                    .is_none_or(|node| node.applied() >= target)
+            })
+    }
+}
+
+impl Ambush {
+    fn watch_all_nodes(&mut self, world: &World) {
+        self.watches = (1..=world.hosts())
+            .map(|node| Watch::new(self.moment, node, world))
+            .collect();
+    }
+
+    fn lead_up(&mut self, options: &Options, world: &World, orders: &mut Vec<Order>) -> Option<()> {
+        let tick = options.cluster.tick;
+        let lead_up = std::mem::take(&mut self.planned_lead_up);
+        self.deadline = Some(world.now() + tick * PATIENCE_TICKS);
+        self.watch_all_nodes(world);
+
+        let any_node = *world.running().choose(&mut self.rng)?;
+        // An election replaces the old leader's entries, so that's where a disk should hang.
+        let is_for_leader = lead_up.contains(&FaultKind::Election) || self.rng.random_bool(0.3);
+        let node = world.leader().filter(|_| is_for_leader).unwrap_or(any_node);
         for &kind in lead_up {
             let ticks = match kind {
                 // The moment only comes when these end.
                 FaultKind::Reboot | FaultKind::RecordRot | FaultKind::Cut => {
-                    ambush.rng.random_range(1..=15)
+                    self.rng.random_range(1..=15)
                 }
                 _ => PATIENCE_TICKS,
             };
-            let fault = ambush.new_fault(kind, tick * ticks, world);
-            ambush.lead_up.push(fault.id);
+            let fault = self.new_fault(kind, tick * ticks, world);
+            self.active_lead_up.push(fault.id);
             orders.push(Order::Start(fault, node));
         }
         orders.push(Order::Stir);
-        Some(ambush)
+        Some(())
     }
 
     /// Strikes if a moment has come, and returns whether the ambush keeps waiting.
@@ -201,15 +263,56 @@ impl Ambush {
                 sighting = Some((watch.moment, watch.node));
             }
         }
+        // DEBUG{
+        if !self.active_lead_up.is_empty()
+            && (sighting.is_some() || self.deadline.is_some_and(|d| world.now() >= d))
+        {
+            let t = self.deadline.unwrap().since(world.now()).as_nanos()
+                / options.cluster.tick.as_nanos();
+            let st: Vec<String> = (1..=world.hosts())
+                .filter_map(|i| world.node(i))
+                .map(|n| {
+                    let c = n.consensus();
+                    format!(
+                        "{}t{}:{}/{}..{}c{}r{}",
+                        if c.is_leader() { "L" } else { "" },
+                        c.term(),
+                        c.log().oldest(),
+                        c.log().first(),
+                        c.log().last(),
+                        c.commit(),
+                        n.counters().snapshot_chunks_received
+                    )
+                })
+                .collect();
+            eprintln!(
+                "AMB {} {} {} left={t} dur={} late={} {}",
+                self.watches[0].moment.counter(),
+                self.active_lead_up
+                    .iter()
+                    .map(|i| i.kind.name())
+                    .collect::<Vec<_>>()
+                    .join("+"),
+                sighting.is_some(),
+                options.disks.is_durable(),
+                world.now().since(Instant::ZERO) > options.schedule.fault_time,
+                st.join(" ")
+            );
+        }
+        // }DEBUG
         let Some((moment, node)) = sighting else {
             return self.deadline.is_none_or(|deadline| world.now() < deadline);
         };
 
         world.tally_mut().count(moment.counter());
-        for _ in 0..self.rng.random_range(1..=3) {
-            self.strike(moment, node, options, world, orders);
+        let favorites: Vec<_> = moment.favorites().iter().map(|kind| (*kind, 1)).collect();
+        for number in 0..self.rng.random_range(1..=3) {
+            let is_favorite = self.rng.random_bool(if number == 0 { 0.8 } else { 0.3 });
+            let candidates = if is_favorite { &favorites } else { STRIKES };
+            self.strike(candidates, moment, node, options, world, orders);
         }
-        for id in std::mem::take(&mut self.lead_up) {
+        self.planned_lead_up = &[];
+        for id in std::mem::take(&mut self.active_lead_up) {
             let overlap = self.random_duration(options);
             orders.push(Order::End(id, world.now() + overlap));
         }
@@ -227,17 +330,14 @@ impl Ambush {
 
     fn strike(
         &mut self,
+        candidates: &[(FaultKind, u32)],
         moment: &CriticalMoment,
         node: u16,
         options: &Options,
         world: &mut World,
         orders: &mut Vec<Order>,
     ) -> Option<()> {
-        let mut candidates: Vec<_> = if self.rng.random() {
-            moment.favorites().iter().map(|kind| (*kind, 1)).collect()
-        } else {
-            STRIKES.to_vec()
-        };
+        let mut candidates = candidates.to_vec();
         candidates.retain(|(kind, _)| options.may_aim(*kind));
         let (kind, _) = *candidates
             .choose_weighted(&mut self.rng, |(_, weight)| *weight)
@@ -248,7 +348,9 @@ impl Ambush {
         let target = leader.unwrap_or(node);
         let lasts = match kind {
             // These need time to take effect.
-            FaultKind::Election | FaultKind::Lag => options.cluster.tick * PATIENCE_TICKS / 2,
+            FaultKind::Election | FaultKind::Lag | FaultKind::Refusal => {
+                options.cluster.tick * PATIENCE_TICKS / 2
+            }
             _ => self.random_duration(options),
         };
 

@@ -27,7 +27,9 @@ use crate::swarm::operators::late_commands::{self, LateCommands};
 use crate::swarm::operators::membership::Operator;
 use crate::swarm::operators::rollout::Rollout;
 use crate::swarm::operators::settings;
-use crate::swarm::options::{Fault, FaultId, FaultKind, Options, RETAINED_MAX};
+use crate::swarm::options::{
+    FAULTS_PER_KIND_MAX, Fault, FaultId, FaultKind, Options, RETAINED_MAX,
+};
 use crate::world::{DiskConfig, DiskFault, DiskTrap, NodeThread, Squeeze, Step};
 use crate::{NetworkConfig, Party, World};
 
@@ -158,6 +160,10 @@ impl Injector {
 
     /// Starts and ends the faults that the ambushes call for, and returns whether there were any.
     pub(crate) fn spring_ambushes(&mut self, options: &Options, world: &mut World) -> bool {
+        if world.now() >= self.end && world.now() < self.end() && self.ambushes.allow_lead_ups() {
+            self.end_scheduled_faults(options, world);
+        }
+
         let orders = self.ambushes.poll(options, world);
         for &order in &orders {
             match order {
@@ -170,6 +176,22 @@ impl Injector {
             }
         }
         !orders.is_empty()
+    }
+
+    /// Ends the temporary faults that would have ended with the fault phase, had no ambush extended
+    /// it, and makes the network reliable.
+    fn end_scheduled_faults(&mut self, options: &Options, world: &mut World) {
+        for (key, change) in std::mem::take(&mut self.pending_changes) {
+            match change {
+                FaultChange::End(id) if id.number <= FAULTS_PER_KIND_MAX => {
+                    self.end_fault(options, world, id)
+                }
+                _ => _ = self.pending_changes.insert(key, change),
+            }
+        }
+        world.network_mut().set_config(NetworkConfig::default());
+        world.clocks_mut().resume_stalled();
+        world.cluster_mut().complete_pending_work();
     }
 
     /// Returns whether a `Tail` fault has requested a burst from all clients.
@@ -304,7 +326,7 @@ impl Injector {
             None => pick_victim(world, rng),
         };
         match fault.id.kind {
-            FaultKind::Ambush => self.ambushes.enqueue(fault),
+            FaultKind::Ambush => self.ambushes.add(options, world, fault)?,
             FaultKind::Cut => {
                 let (inward, outward) =
                     [(true, true), (true, false), (false, true)][rng.random_range(0..3)];

@@ -21,6 +21,8 @@ pub(super) struct CriticalMoment {
     description: &'static str,
     /// Counts the ambushes that struck at this moment.
     counter: &'static str,
+    /// How often an ambush picks this moment. It's higher for those that few runs can have.
+    weight: u32,
     /// The moment has come when this number rises. It's `None` if there is nothing to compare.
     gauge: fn(&Host) -> Option<u64>,
     /// The probability that an ambush strikes when the moment comes. It's below 1 if the moment
@@ -40,6 +42,10 @@ impl CriticalMoment {
 
     pub(super) fn counter(&self) -> &'static str {
         self.counter
+    }
+
+    pub(super) fn weight(&self) -> u32 {
+        self.weight
     }
 
     pub(super) fn measure(&self, host: &Host) -> Option<u64> {
@@ -83,6 +89,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "starts",
         counter: "ambushes_at_start",
+        weight: 1,
         gauge: |host| Some(host.process_count()),
         odds: 1.0,
         is_possible: is_durable,
@@ -92,6 +99,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "replays its log",
         counter: "ambushes_at_replay",
+        weight: 2,
         gauge: |host| Some(host.replayed_up_to().map_or(0, |index| index + 1)),
         odds: 0.5,
         is_possible: is_durable,
@@ -101,6 +109,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "repairs its data",
         counter: "ambushes_at_repair",
+        weight: 1,
         gauge: |host| Some(host.node().and_then(|node| node.damaged_at()).unwrap_or(0)),
         odds: 1.0,
         is_possible: |options| options.may_aim(RecordRot),
@@ -110,6 +119,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "syncs new entries",
         counter: "ambushes_at_sync",
+        weight: 1,
         gauge: |host| {
             let consensus = host.node()?.consensus();
             Some((consensus.persisted() < consensus.log().last()).into())
@@ -122,6 +132,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "writes a snapshot or checkpoint",
         counter: "ambushes_at_snapshot",
+        weight: 2,
         gauge: |host| is_at(host, &[Step::Take, Step::Checkpoint]),
         odds: 1.0,
         is_possible: is_durable,
@@ -131,6 +142,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "reads its WAL or snapshot",
         counter: "ambushes_at_read",
+        weight: 2,
         gauge: |host| is_at(host, &[Step::Read, Step::ReadWal]),
         odds: 0.5,
         is_possible: has_transfers,
@@ -140,6 +152,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "receives a snapshot",
         counter: "ambushes_at_download",
+        weight: 2,
         gauge: |host| is_at(host, &[Step::Receive]),
         odds: 0.8,
         is_possible: has_transfers,
@@ -149,6 +162,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "verifies a received snapshot",
         counter: "ambushes_at_verification",
+        weight: 4,
         gauge: |host| is_at(host, &[Step::Seal]),
         odds: 1.0,
         is_possible: has_transfers,
@@ -158,15 +172,17 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "installs a snapshot",
         counter: "ambushes_at_install",
+        weight: 3,
         gauge: |host| Some(host.node()?.counters().snapshots_installed),
         odds: 1.0,
         is_possible: has_transfers,
         lead_ups: UNTIL_TRANSFER,
-        favorites: &[Reboot, FileCrash, Echo, Election],
+        favorites: &[Reboot, Reboot, FileCrash, Echo, Election],
     },
     CriticalMoment {
         description: "logs a new version",
         counter: "ambushes_at_version_change",
+        weight: 2,
         gauge: |host| Some(host.node()?.service_version().into()),
         odds: 0.5,
         is_possible: Options::upgrades,
@@ -176,6 +192,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "migrates its state",
         counter: "ambushes_at_migration",
+        weight: 4,
         gauge: |host| Some(host.applier()?.settings().service_version().into()),
         odds: 0.5,
         is_possible: Options::upgrades,
@@ -185,6 +202,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "logs a new membership",
         counter: "ambushes_at_membership_change",
+        weight: 2,
         gauge: |host| Some(host.node()?.membership().epoch),
         odds: 0.3,
         is_possible: |options| [Join, Leave, Replace].iter().any(|&k| options.may_aim(k)),
@@ -194,6 +212,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "learns that it is leaving",
         counter: "ambushes_at_removal",
+        weight: 2,
         gauge: |host| {
             let node = host.node()?;
             let role = node.membership().get(node.me())?.role;
@@ -207,6 +226,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "votes",
         counter: "ambushes_at_vote",
+        weight: 2,
         gauge: |host| {
             let hard_state = host.node()?.consensus().hard_state();
             Some(hard_state.vote.map_or(0, |_| hard_state.term))
@@ -219,6 +239,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "wins an election",
         counter: "ambushes_at_election",
+        weight: 1,
         gauge: |host| Some(host.node()?.consensus().is_leader().into()),
         odds: 1.0,
         is_possible: has_elections,
@@ -228,6 +249,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "hands over its leadership",
         counter: "ambushes_at_handover",
+        weight: 1,
         gauge: |host| Some(host.node()?.consensus().is_transferring().into()),
         odds: 1.0,
         is_possible: has_elections,
@@ -237,6 +259,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "replaces uncommitted entries",
         counter: "ambushes_at_truncation",
+        weight: 2,
         gauge: |host| Some(host.node()?.counters().entries_replaced),
         odds: 1.0,
         is_possible: has_elections,

@@ -121,7 +121,7 @@ fault_kinds! {
     /// The next write damages a replica's state.
     DamagedState { name: "damagedstate", every: 2, lasts: 0 },
     /// Waits for a critical moment, and then strikes with other faults.
-    Ambush { name: "ambush", every: 2, lasts: 0 },
+    Ambush { name: "ambush", every: 1, lasts: 0 },
     /// A node is cut off from the others, in one direction or both. Only ambushes use this kind and
     /// the following ones, up to `Refusal`.
     Cut { name: "cut", every: 0, lasts: 0 },

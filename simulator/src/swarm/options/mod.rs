@@ -71,7 +71,7 @@ use crate::streams::stream;
 pub(super) const REPLACEABLE_MIN: u16 = 3;
 
 /// Each ambush may prolong the fault phase by a few election timeouts.
-const AMBUSHES_MAX: u32 = 4;
+const AMBUSHES_MAX: u32 = 6;
 
 /// The longest in-memory log that an ambush can fill in time for a follower to need a snapshot.
 const OUTRUN_ENTRIES_MAX: usize = 12;

@@ -52,7 +52,7 @@ impl ProcessOptions {
             crashes: sampler.chance("crashes", 0.7),
             pauses: sampler.chance("pauses", 0.4),
             slow_steps: sampler.chance("slow steps", if needs_snapshots { 0.5 } else { 0.1 }),
-            ambushes: sampler.chance("ambushes", 0.7),
+            ambushes: sampler.chance("ambushes", 0.6),
             exit_detection: ExitDetectionConfig {
                 late: sampler.share("late ends", 1.0),
                 never: sampler.share("unknown ends", 1.0),

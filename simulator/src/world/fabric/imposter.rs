@@ -7,8 +7,8 @@ use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use hovercraft_core::message::{
-    AppendAck, Armed, ENVELOPE_LEN, Envelope, Heartbeat, Installed, Message, NUMBER_MAX, Refusal,
-    Refused,
+    AggCommit, AppendAck, Armed, ENVELOPE_LEN, Envelope, Heartbeat, Installed, Message, NUMBER_MAX,
+    Refusal, Refused,
 };
 use hovercraft_core::snapshot::chunk_checksum;
 use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId};
@@ -19,7 +19,7 @@ use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore};
 
-use crate::addresses::{PEER_PORT, peer_address};
+use crate::addresses::{PEER_PORT, aggregator_address, peer_address};
 use crate::checkers::{self, Violation};
 use crate::flight::{Party, internal_kind, internal_packets, message};
 use crate::streams::stream;
@@ -462,12 +462,21 @@ fn forge_for_node(
             is_counted = false;
             "an aggregated acknowledgement beyond the leader's log"
         }
-        // A leader doesn't arm the aggregator during a change, so it has no arm id to match.
-        26 if node.membership().is_joint() && !node.consensus().is_leader() => {
-            let Message::AggCommit(commit) = &mut message else {
-                return None;
+        // A leader doesn't arm the aggregator during a change, so no real notice has this epoch.
+        26 if node.membership().is_joint() => {
+            let aggregator = MemberId::new(NodeId::NONE, Incarnation(0));
+            envelope = Envelope {
+                cluster: envelope.cluster,
+                ..Envelope::new(envelope.group, aggregator, 1, node.consensus().term())
             };
-            commit.epoch = node.membership().epoch;
+            source = aggregator_address();
+            message = Message::AggCommit(AggCommit {
+                arm: 1,
+                epoch: node.membership().epoch,
+                commit: node.consensus().log().last(),
+                members: Vec::new(),
+            });
+            is_counted = false;
             "the epoch of a joint membership"
         }
         _ => return None,
