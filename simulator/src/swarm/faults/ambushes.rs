@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use hovercraft_core::LogIndex;
+use hovercraft_core::{LogIndex, MemberId};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -21,13 +21,16 @@ use crate::swarm::options::{FAULTS_PER_KIND_MAX, Fault, FaultId, FaultKind, Opti
 
 /// How long an ambush waits for the moment that it has prepared. This is enough for an election
 /// timeout, a compaction and a transfer.
-const PATIENCE_TICKS: u32 = 90;
+const PATIENCE_TICKS: u32 = 120;
 
 /// How long an ambush waits to strike the same node again.
 const FOLLOW_UP_TICKS: u32 = 30;
 
 /// Upper bounds on the duration of a strike, from less than a sync to an election timeout.
 const STRIKE_TICKS: [u32; 4] = [1, 4, 15, 45];
+
+/// The duration of a strike that needs time to take effect.
+const SLOW_STRIKE_TICKS: u32 = 45;
 
 /// Faults that can strike at any moment, with their weights. The rare ones are those that a run
 /// also has at random times.
@@ -40,7 +43,7 @@ const STRIKES: &[(FaultKind, u32)] = &[
     (FaultKind::ServiceHang, 4),
     (FaultKind::Echo, 4),
     (FaultKind::Election, 4),
-    (FaultKind::Refusal, 3),
+    (FaultKind::Refusal, 6),
     (FaultKind::Pause, 3),
     (FaultKind::Snapshot, 3),
     (FaultKind::RecordRot, 2),
@@ -232,13 +235,32 @@ impl Ambush {
     fn lead_up(&mut self, options: &Options, world: &World, orders: &mut Vec<Order>) -> Option<()> {
         let tick = options.cluster.tick;
         let lead_up = std::mem::take(&mut self.planned_lead_up);
+        let leader = world.leader()?;
+        let members = world.nodes().members()?;
+        let has = |kind| lead_up.contains(&kind);
+
+        // An election replaces the old leader's entries, so that's where a disk should hang. But a
+        // leader whose disk hangs can't store its successor's term, and so gets no snapshot.
+        let is_for_leader = has(FaultKind::Election)
+            || has(FaultKind::Tail)
+            || !has(FaultKind::DiskHang) && self.rng.random_bool(0.3);
+        let mut followers = world.running();
+        followers.retain(|id| *id != leader);
+        let follower = followers.choose(&mut self.rng).filter(|_| !is_for_leader);
+        let node = *follower.unwrap_or(&leader);
+
+        let needs_spare = has(FaultKind::Election) || has(FaultKind::Lag) || has(FaultKind::Tail);
+        let is_left = |id: MemberId| id.node().0 != node && world.node(id.node().0).is_some();
+        if needs_spare && !members.is_quorum(is_left) {
+            return None;
+        }
+
         self.deadline = Some(world.now() + tick * PATIENCE_TICKS);
         self.watch_all_nodes(world);
-
-        let any_node = *world.running().choose(&mut self.rng)?;
-        // An election replaces the old leader's entries, so that's where a disk should hang.
-        let is_for_leader = lead_up.contains(&FaultKind::Election) || self.rng.random_bool(0.3);
-        let node = world.leader().filter(|_| is_for_leader).unwrap_or(any_node);
+        if has(FaultKind::Lag) {
+            // The node should lose contact while it's in the middle of something.
+            orders.push(Order::Stir);
+        }
         for &kind in lead_up {
             let ticks = match kind {
                 // The moment only comes when these end.
@@ -263,43 +285,6 @@ impl Ambush {
                 sighting = Some((watch.moment, watch.node));
             }
         }
-        // DEBUG{
-        if !self.active_lead_up.is_empty()
-            && (sighting.is_some() || self.deadline.is_some_and(|d| world.now() >= d))
-        {
-            let t = self.deadline.unwrap().since(world.now()).as_nanos()
-                / options.cluster.tick.as_nanos();
-            let st: Vec<String> = (1..=world.hosts())
-                .filter_map(|i| world.node(i))
-                .map(|n| {
-                    let c = n.consensus();
-                    format!(
-                        "{}t{}:{}/{}..{}c{}r{}",
-                        if c.is_leader() { "L" } else { "" },
-                        c.term(),
-                        c.log().oldest(),
-                        c.log().first(),
-                        c.log().last(),
-                        c.commit(),
-                        n.counters().snapshot_chunks_received
-                    )
-                })
-                .collect();
-            eprintln!(
-                "AMB {} {} {} left={t} dur={} late={} {}",
-                self.watches[0].moment.counter(),
-                self.active_lead_up
-                    .iter()
-                    .map(|i| i.kind.name())
-                    .collect::<Vec<_>>()
-                    .join("+"),
-                sighting.is_some(),
-                options.disks.is_durable(),
-                world.now().since(Instant::ZERO) > options.schedule.fault_time,
-                st.join(" ")
-            );
-        }
-        // }DEBUG
         let Some((moment, node)) = sighting else {
             return self.deadline.is_none_or(|deadline| world.now() < deadline);
         };
@@ -347,9 +332,8 @@ impl Ambush {
         let leader = world.leader().filter(|_| self.rng.random_ratio(1, 6));
         let target = leader.unwrap_or(node);
         let lasts = match kind {
-            // These need time to take effect.
             FaultKind::Election | FaultKind::Lag | FaultKind::Refusal => {
-                options.cluster.tick * PATIENCE_TICKS / 2
+                options.cluster.tick * SLOW_STRIKE_TICKS
             }
             _ => self.random_duration(options),
         };

@@ -80,6 +80,8 @@ impl CriticalMoment {
 const UNTIL_TRANSFER: &[&[FaultKind]] = &[
     &[Lag],
     &[Lag],
+    &[Lag],
+    &[Lag, DiskHang],
     &[Lag, DiskHang],
     &[Lag, ServiceHang],
     &[Tail],
@@ -119,7 +121,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     CriticalMoment {
         description: "syncs new entries",
         counter: "ambushes_at_sync",
-        weight: 1,
+        weight: 2,
         gauge: |host| {
             let consensus = host.node()?.consensus();
             Some((consensus.persisted() < consensus.log().last()).into())
@@ -127,7 +129,17 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
         odds: 0.3,
         is_possible: is_durable,
         lead_ups: &[&[Setting], &[Transfer]],
-        favorites: &[Refusal, DiskHang, Election, Reboot],
+        favorites: &[Refusal, Refusal, DiskHang, Election, Reboot],
+    },
+    CriticalMoment {
+        description: "gets a direct read",
+        counter: "ambushes_at_direct_read",
+        weight: 2,
+        gauge: |host| Some(host.node()?.counters().direct_reads_received),
+        odds: 0.2,
+        is_possible: |options| options.clients.direct_reads,
+        lead_ups: &[],
+        favorites: &[Refusal, Refusal, Election, Cut, Reboot],
     },
     CriticalMoment {
         description: "writes a snapshot or checkpoint",
@@ -229,12 +241,14 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
         weight: 2,
         gauge: |host| {
             let hard_state = host.node()?.consensus().hard_state();
-            Some(hard_state.vote.map_or(0, |_| hard_state.term))
+            // The first election has no history to get wrong.
+            let has_voted = hard_state.vote.is_some() && hard_state.term > 1;
+            Some(if has_voted { hard_state.term } else { 0 })
         },
         odds: 0.6,
         is_possible: has_elections,
         lead_ups: &[&[Election], &[Transfer]],
-        favorites: &[Refusal, Reboot, DiskHang, Election],
+        favorites: &[Refusal, Refusal, Reboot, DiskHang, Election],
     },
     CriticalMoment {
         description: "wins an election",

@@ -36,16 +36,18 @@ impl Tail {
         let Some(log) = world.node(successor).map(|node| node.consensus().log()) else {
             return false;
         };
-        if log.oldest() > self.first {
+        // The node may still have received the first entry, if that was already in flight.
+        let needed = self.first + 1;
+        if log.oldest() > needed {
             return true;
         }
 
         // The entry has to leave both memory and the WAL.
-        if log.first() > self.first {
+        if log.first() > needed {
             world.node_mut(successor).take_snapshot();
-        } else {
-            settings::change_seed(world);
         }
+        // After a checkpoint, the WAL only lets go of the entry once it has grown further.
+        settings::change_seed(world);
         false
     }
 }

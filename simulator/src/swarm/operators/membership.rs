@@ -227,10 +227,13 @@ impl Operator {
     pub(crate) fn refuse(&mut self, world: &mut World, id: u16, delay: Duration) -> Option<()> {
         let member = world.host(id).member()?;
         let is_idle = matches!(self.task, None | Some(Task::KeepCopy { .. }));
-        let is_replaceable = self.stable_membership(world)?.voters().count() >= 3
+        // There may be no leader to ask.
+        let members = world.checkers().newest_membership();
+        let is_replaceable = self.is_stable(world, members)
+            && members.voters().count() >= 3
             && !world.host(id).started_as_sole_voter()
             && self.is_alive(world, member)
-            && self.can_spare(world, id);
+            && self.can_spare_from(world, members, id);
         if !is_idle || !is_replaceable || world.host(id).is_paused() {
             return None;
         }
@@ -284,9 +287,11 @@ impl Operator {
 
     /// Returns whether the group is certain to keep a majority if node `id` never returns.
     pub(crate) fn can_spare(&self, world: &World, id: u16) -> bool {
-        let Some(members) = self.stable_membership(world) else {
-            return false;
-        };
+        self.stable_membership(world)
+            .is_some_and(|members| self.can_spare_from(world, members, id))
+    }
+
+    fn can_spare_from(&self, world: &World, members: &Membership, id: u16) -> bool {
         self.keeps_majority_without(world, members, Some(id))
             && can_clients_reach(world, members, |other| {
                 other != id && !self.is_dead(other) && !self.pending_changes.contains_key(&other)
@@ -724,10 +729,15 @@ impl Operator {
             && surviving_voters * 2 > voters
     }
 
-    /// Returns the leader's committed membership, unless it is joint or some node knows a newer
-    /// one. Members that are down but will return count too, but nodes with a lasting fault don't.
+    /// Returns the leader's committed membership, if it's [stable](Self::is_stable).
     fn stable_membership<'a>(&self, world: &'a World) -> Option<&'a Membership> {
         let members = world.nodes().members()?;
+        self.is_stable(world, members).then_some(members)
+    }
+
+    /// Returns `false` if `members` is joint or some node knows a newer membership. Members that are
+    /// down but will return count too, but nodes with a lasting fault don't.
+    fn is_stable(&self, world: &World, members: &Membership) -> bool {
         let knows_newer =
             |id: u16| world.host(id).epoch() > members.epoch && !self.affected.contains(&id);
         let returning = members
@@ -741,10 +751,7 @@ impl Operator {
             .chain(returning)
             .any(knows_newer);
 
-        if members.is_joint() || is_superseded {
-            return None;
-        }
-        Some(members)
+        !members.is_joint() && !is_superseded
     }
 }
 

@@ -100,6 +100,11 @@ impl LimitOptions {
         limits.snapshots.after_entries = self.snapshot_after;
         limits.snapshots.chunks_in_flight_max = self.chunks_max;
         limits.snapshots.hold_entries_max = self.held_entries_max;
+        if log_entries_max <= RETAINED_MAX {
+            // No run writes enough to reach the default, so a node with tables would always catch up
+            // from its leader's WAL.
+            limits.snapshots.wal_retained_min = 0;
+        }
         limits.snapshots.keep_after_use = Duration::from_millis(500);
         limits.snapshots.retry_after = Duration::from_millis(100);
 

@@ -156,6 +156,10 @@ pub const STATES: &[(&str, &str)] = &[
     ("ambushes: a node repairs its data", "ambushes_at_repair"),
     ("ambushes: a node syncs new entries", "ambushes_at_sync"),
     (
+        "ambushes: a node gets a direct read",
+        "ambushes_at_direct_read",
+    ),
+    (
         "ambushes: a node writes a snapshot or checkpoint",
         "ambushes_at_snapshot",
     ),

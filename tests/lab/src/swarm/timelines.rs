@@ -44,7 +44,7 @@ use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
 use simulator::world::{
-    DiskConfig, Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address,
+    Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address,
 };
 use simulator::{Flight, NetworkConfig, Party, World, WorldConfig};
 
@@ -846,16 +846,7 @@ impl Phase<'_> {
 
         let mut late_commands = std::mem::take(&mut self.late_commands);
         late_commands.withhold(self.world, survivor, AdminCommand::Recover(survivor.into()));
-        // With a slow disk, the survivor's election timer expires before its new log is stored.
-        let speed = self.world.config().disk;
-        let latency = self.world.config().node.timing.tick
-            * stream(self.world.config().seed, "recovery sync", kept).random_range(0..50);
-        self.world
-            .host_mut(survivor)
-            .volume_mut()
-            .set_speed(DiskConfig { latency, ..speed });
         self.continue_alone(survivor)?;
-        self.world.host_mut(survivor).volume_mut().set_speed(speed);
         self.late_commands = late_commands;
         if self.options.has_remnants {
             self.late = late;
