@@ -56,9 +56,10 @@ pub(super) fn campaign_if_due(parts: &mut Parts) {
     if is_our_turn && parts.peers.may_campaign(parts.now) {
         parts.step(Consensus::campaign);
     }
+    let is_stale = parts.peers.stale_store().is_some();
     parts
         .election
-        .retransmit_vote_requests(parts.now, &parts.replica, &mut parts.out);
+        .retransmit_vote_requests(parts.now, is_stale, &parts.replica, &mut parts.out);
 }
 
 pub(super) fn transfer_leadership(parts: &mut Parts, successor: Option<MemberId>) {

@@ -448,6 +448,34 @@ fn a_node_with_a_stale_store_elects_no_leader() {
     assert_eq!(s.get(1), 2);
 }
 
+/// The refusal is delayed for so long that the node already asks for votes.
+#[test]
+fn a_candidate_stops_asking_for_votes_when_its_store_turns_out_stale() {
+    let mut s = cluster();
+    let [_, forgets, _] = s.cast();
+    let copy = s.host(forgets).volume().copy();
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(300 * MS);
+
+    s.node_mut(forgets).kill();
+    s.disk_mut(forgets).roll_back(copy);
+    s.lose("heartbeat|append").to(forgets);
+    let refusals = s.hold("refused").to(forgets);
+    let requests = s.lose("vote").from(forgets);
+    s.node_mut(forgets).start();
+    s.until("it asks for votes", |_| requests.hits() > 0);
+
+    s.release(&refusals);
+    s.until("it is refused", |world| {
+        world
+            .node(forgets)
+            .is_some_and(|node| node.stale_store().is_some())
+    });
+    let asked = requests.hits();
+    s.run_for(SECOND);
+    assert_eq!(requests.hits(), asked);
+}
+
 /// Delayed votes for a node's first process must not elect its second process in the same term,
 /// even though both have the same boot id.
 #[test]

@@ -428,6 +428,7 @@ impl Election {
     pub(crate) fn retransmit_vote_requests(
         &mut self,
         now: Instant,
+        is_stale: bool,
         replica: &Replica,
         out: &mut Outbox,
     ) {
@@ -444,6 +445,11 @@ impl Election {
             (campaign.retransmit_timeout * 2).min(timing.append_retry_max);
         campaign.retransmit_at = now + campaign.retransmit_timeout;
 
+        // A candidate that is refused as a stale store can't win, because it ignores the replies.
+        // Its requests would only use up the votes that the next candidate needs.
+        if is_stale {
+            return;
+        }
         // The original requests are still waiting for the term to be persisted.
         if !replica.is_term_persisted() {
             guard!("vote-request-again-before-disk");
