@@ -2,9 +2,9 @@
 //! docs/internals/simulation/faults.md#ambushes.
 //!
 //! Verifying a snapshot takes a millisecond, so a fault at a random time almost never hits it. An
-//! *ambush* picks a moment, waits for it, and then *strikes* with a few faults. If the moment hasn't
-//! come when the scheduled faults end, the ambush brings it about with *lead-up* faults. Both are
-//! ordinary faults, which the injector starts and ends as usual.
+//! *ambush* picks a moment, waits for it, and then *strikes* with a few faults. If the moment
+//! hasn't come when the scheduled faults end, the ambush brings it about with *lead-up* faults.
+//! Both are ordinary faults, which the injector starts and ends as usual.
 
 use std::time::Duration;
 

@@ -735,8 +735,8 @@ impl Operator {
         self.is_stable(world, members).then_some(members)
     }
 
-    /// Returns `false` if `members` is joint or some node knows a newer membership. Members that are
-    /// down but will return count too, but nodes with a lasting fault don't.
+    /// Returns `false` if `members` is joint or some node knows a newer membership. Members that
+    /// are down but will return count too, but nodes with a lasting fault don't.
     fn is_stable(&self, world: &World, members: &Membership) -> bool {
         let knows_newer =
             |id: u16| world.host(id).epoch() > members.epoch && !self.affected.contains(&id);

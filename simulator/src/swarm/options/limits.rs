@@ -101,8 +101,8 @@ impl LimitOptions {
         limits.snapshots.chunks_in_flight_max = self.chunks_max;
         limits.snapshots.hold_entries_max = self.held_entries_max;
         if log_entries_max <= RETAINED_MAX {
-            // No run writes enough to reach the default, so a node with tables would always catch up
-            // from its leader's WAL.
+            // No run writes enough to reach the default, so a node with tables would always catch
+            // up from its leader's WAL.
             limits.snapshots.wal_retained_min = 0;
         }
         limits.snapshots.keep_after_use = Duration::from_millis(500);
