@@ -10,10 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::client::Receivers;
 use hovercraft_core::membership::{Member, MemberRole};
+use hovercraft_core::message::{Envelope, Message, Refusal, Refused};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::{Address, Instant};
@@ -23,6 +25,7 @@ use rand::{Rng, SeedableRng};
 use super::recipes::{CommandResult, Recipe, RecipeAction, Restart};
 use crate::World;
 use crate::checkers::Violation;
+use crate::flight::internal_packets;
 use crate::swarm::options::{Fault, FaultKind, Options, REPLACEABLE_MIN};
 use crate::swarm::terminal::{Purpose, SHORT_TIMEOUT, Terminal, UNLIMITED};
 use crate::world::{DataCopy, Launch, Loss, Unmounted};
@@ -216,6 +219,37 @@ impl Operator {
         may_begin
     }
 
+    /// Has a peer refuse node `id` as a stale store, and replaces the node after `delay`. Does
+    /// nothing if the operator is busy or the group needs the node.
+    ///
+    /// A real refusal only comes this late if every witness was unreachable. The node would then
+    /// have taken part with old data, which the fault model excludes, so we leave its data intact.
+    pub(crate) fn refuse(&mut self, world: &mut World, id: u16, delay: Duration) -> Option<()> {
+        let member = world.host(id).member()?;
+        let is_idle = matches!(self.task, None | Some(Task::KeepCopy { .. }));
+        // There may be no leader to ask.
+        let members = world.checkers().newest_membership();
+        let is_replaceable = self.is_stable(world, members)
+            && members.voters().count() >= 3
+            && !world.host(id).started_as_sole_voter()
+            && self.is_alive(world, member)
+            && self.can_spare_from(world, members, id);
+        if !is_idle || !is_replaceable || world.host(id).is_paused() {
+            return None;
+        }
+
+        let (from, packet) = refusal_as_stale(world, id)?;
+        let is_refused = world.node_mut(id).with_node(|node, now| {
+            node.handle_peer_packet(now, now, from, &packet);
+            node.stale_store().is_some()
+        })?;
+        if is_refused {
+            self.task = Some(Task::RollBack { id, member });
+            self.next_step_at = world.now() + delay;
+        }
+        Some(())
+    }
+
     fn has_rolled_back(&self, id: u16) -> bool {
         matches!(self.task, Some(Task::RollBack { id: other, .. }) if other == id)
     }
@@ -253,9 +287,11 @@ impl Operator {
 
     /// Returns whether the group is certain to keep a majority if node `id` never returns.
     pub(crate) fn can_spare(&self, world: &World, id: u16) -> bool {
-        let Some(members) = self.stable_membership(world) else {
-            return false;
-        };
+        self.stable_membership(world)
+            .is_some_and(|members| self.can_spare_from(world, members, id))
+    }
+
+    fn can_spare_from(&self, world: &World, members: &Membership, id: u16) -> bool {
         self.keeps_majority_without(world, members, Some(id))
             && can_clients_reach(world, members, |other| {
                 other != id && !self.is_dead(other) && !self.pending_changes.contains_key(&other)
@@ -693,10 +729,15 @@ impl Operator {
             && surviving_voters * 2 > voters
     }
 
-    /// Returns the leader's committed membership, unless it is joint or some node knows a newer
-    /// one. Members that are down but will return count too, but nodes with a lasting fault don't.
+    /// Returns the leader's committed membership, if it's [stable](Self::is_stable).
     fn stable_membership<'a>(&self, world: &'a World) -> Option<&'a Membership> {
         let members = world.nodes().members()?;
+        self.is_stable(world, members).then_some(members)
+    }
+
+    /// Returns `false` if `members` is joint or some node knows a newer membership. Members that
+    /// are down but will return count too, but nodes with a lasting fault don't.
+    fn is_stable(&self, world: &World, members: &Membership) -> bool {
         let knows_newer =
             |id: u16| world.host(id).epoch() > members.epoch && !self.affected.contains(&id);
         let returning = members
@@ -710,10 +751,7 @@ impl Operator {
             .chain(returning)
             .any(knows_newer);
 
-        if members.is_joint() || is_superseded {
-            return None;
-        }
-        Some(members)
+        !members.is_joint() && !is_superseded
     }
 }
 
@@ -738,6 +776,32 @@ fn report_unless_refused(world: &mut World, error: &OperatorError) {
             what: format!("a command failed before its timeout: {error}"),
         });
     }
+}
+
+/// Builds the datagram with which a peer would refuse node `id` as a stale store, and returns it
+/// with the peer's address.
+fn refusal_as_stale(world: &World, id: u16) -> Option<(Address, Bytes)> {
+    let node = world.node(id)?;
+    let stored = world.host(id).volume().stored()?;
+    let (peer, address) = stored.peers.iter().find_map(|peer| {
+        let member = node.membership().get(peer.member)?;
+        Some((peer, member.addresses.peers))
+    })?;
+    let (_, peer_boot_id) = stored.boot_ids.iter().find(|(id, _)| *id == peer.member)?;
+
+    let envelope = Envelope {
+        cluster: node.cluster(),
+        process: peer.process,
+        stored: peer.stored,
+        ..Envelope::new(world.config().node.group, peer.member, *peer_boot_id, 0)
+    };
+    let refused = Message::Refused(Refused {
+        reason: Refusal::StaleStore,
+        boot_id: world.host(id).stored_identity()?.boot_id,
+        process: stored.starts.iter().last()?.process,
+        stored: stored.number + 1,
+    });
+    Some((address, internal_packets(&refused.emit(&envelope)).pop()?))
 }
 
 /// Returns the latest write batch of node `id` that all other members have recorded on disk.
