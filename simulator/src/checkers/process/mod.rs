@@ -8,6 +8,7 @@
 //! only with facts that later inputs can't undo, or else only if the term hasn't changed.
 
 pub mod direct_reads;
+pub mod divergence;
 pub mod leader_time;
 pub mod proposals;
 pub mod restart;
@@ -22,6 +23,7 @@ use hovercraft_core::{Destination, LogIndex, Mode, Node, NodeConfig, NodeId, Out
 use r2p2::Instant;
 
 use self::direct_reads::DirectReads;
+use self::divergence::Divergence;
 use self::leader_time::LeaderTime;
 use self::proposals::Proposals;
 use self::restart::Restart;
@@ -41,6 +43,7 @@ pub struct ProcessCheckers {
     proposals: Proposals,
     reads: DirectReads,
     restart: Restart,
+    divergence: Divergence,
     witness: Witness,
 }
 
@@ -61,6 +64,7 @@ impl ProcessCheckers {
             proposals: Proposals::new(config),
             reads: DirectReads::new(config),
             restart: Restart::new(config, stored),
+            divergence: Divergence::new(config, stored),
             witness: Witness::new(config, stored),
         }
     }
@@ -217,6 +221,7 @@ impl ProcessCheckers {
 
         self.observe(now, node)?;
         self.restart.on_applied(applied);
+        self.divergence.on_applied(node, applied);
 
         match output {
             Output::Peers { to, packet } => {
@@ -235,6 +240,7 @@ impl ProcessCheckers {
                 Ok(())
             }
             Output::Timeout(due, _) => {
+                self.divergence.on_idle(node);
                 self.statements.check_idle(node)?;
                 if *due > now {
                     self.witness
@@ -263,11 +269,13 @@ impl ProcessCheckers {
         self.time.check_sent(now, node, envelope, message)?;
         self.reads.check_sent(now, node, envelope, message)?;
         self.witness.on_send(to, envelope);
+        self.divergence.check_sent(node, message)?;
         self.restart.check_sent(node, envelope, message)
     }
 
     fn check_work(&mut self, node: &Node, work: &Work) -> Result {
         self.reads.check_work(node, work)?;
+        self.divergence.check_work(node, work)?;
         self.restart.check_work(node, work)
     }
 }

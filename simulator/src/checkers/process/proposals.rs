@@ -8,7 +8,7 @@ use std::time::Duration;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::message::{Envelope, Message};
-use hovercraft_core::{LogIndex, MemberId, Node, NodeConfig};
+use hovercraft_core::{Format, LogIndex, MemberId, Node, NodeConfig};
 use r2p2::Instant;
 
 use super::rule::require;
@@ -20,6 +20,8 @@ pub struct Proposals {
     election_timeout: Duration,
     replier_timeout: Duration,
     service_fingerprint: u64,
+    /// The service version and format of this build.
+    supported: (u32, Format),
     elected_at: Instant,
     followers: BTreeMap<MemberId, Follower>,
     is_commanded: bool,
@@ -42,6 +44,7 @@ impl Proposals {
             election_timeout: config.timing.election_min(),
             replier_timeout: config.timing.fresh,
             service_fingerprint: config.service.own().fingerprint(),
+            supported: (config.service.version(), config.service.own().format()),
             elected_at: Instant::ZERO,
             followers: BTreeMap::new(),
             is_commanded: false,
@@ -106,6 +109,13 @@ impl Proposals {
                 self.check_skips(node, index)
             }
             _ => {
+                let active = &log.settings_at(index).service;
+                let (version, format) = self.supported;
+                let is_supported = active.version() <= version && active.format() <= format;
+                let rule = "a leader must not order requests for a version that it can't classify \
+                            (docs/internals/protocol/upgrades.md#rolling-upgrade)";
+                require(is_supported || !entry.is_request(), node, rule, describe)?;
+
                 // A new leader has no acknowledgements yet, so its votes count for one election
                 // timeout.
                 let is_new_leader = now.since(self.elected_at) <= self.election_timeout;
