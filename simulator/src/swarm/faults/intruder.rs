@@ -67,12 +67,13 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             .is_some_and(|owner| owner.key() == KEY.number)
     };
     let own_session = (log.first()..=log.last()).rev().find(is_own_session);
-    // 0: the operator revokes or reinstates the key. 1: an admin command. 2-3: a write in a stolen
-    // session. 4-5: a sessionless write. 6-11: a write in the intruder's own session, which it
-    // opens first if necessary.
+    // 0: the operator revokes or reinstates the key. 1: an admin command. 2: a direct read in a
+    // session that isn't open yet. 3: a write in a stolen session. 4-5: a sessionless write. 6-11:
+    // a write in the intruder's own session, which it opens first if necessary.
     let choice = rng.random_range(0..12);
     // A bundle is valid only with the rid of its first operation.
     let mut rid = None;
+    let mut policy = Policy::Replicated;
     let (extensions, body) = match choice {
         0 => {
             let revoked = &log.settings().revoked;
@@ -103,6 +104,23 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             };
             let body = command.encode_with(node.members_report().precondition());
             (extensions, body)
+        }
+        2 => {
+            let read = (log.first()..=log.last())
+                .filter_map(|index| log.get(index))
+                .rfind(|record| record.entry.read_only && record.entry.request.operations() == 1)
+                .filter(|record| record.body.len() <= BODY_MAX)?;
+            let session = Session {
+                client: log.last() + rng.random_range(1..100),
+                seq: 1,
+                first_unacked: 1,
+            };
+            let extensions = Extensions {
+                session: Some(session),
+                ..defaults
+            };
+            policy = Policy::Fixed;
+            (extensions, Bytes::clone(&read.body))
         }
         6.. if own_session.is_none() => {
             let nonce = Session {
@@ -171,15 +189,15 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     };
 
     let from = Address::new([10, 9, 7, 7], 777);
-    let is_command = extensions.admin;
+    let is_for_leader = extensions.admin || policy == Policy::Fixed;
     let head = MessageHead {
         kind: MessageType::Request,
-        policy: Policy::Replicated,
+        policy,
         rid: rid.unwrap_or(rng.random()),
         extensions,
     };
     let mut send = |packet| {
-        if is_command {
+        if is_for_leader {
             world
                 .network_mut()
                 .send_raw(from, request_address(leader), packet);

@@ -195,6 +195,10 @@ impl Options {
             self.service.schemas =
                 Some(*sampler.pick("successor", &[Schemas::Extended, Schemas::Migrated]));
         }
+        // Timers must send events to the clients that a migration has left behind.
+        if self.upgrades() && self.service.schemas == Some(Schemas::Migrated) {
+            self.workload.reminders = 0.3;
+        }
     }
 
     /// Drops the lasting fault and cancellations if they are all that rules out a panic or damaged

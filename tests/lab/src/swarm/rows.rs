@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use hovercraft_core::Context;
-use hovercraft_core::table::Table;
+use hovercraft_core::table::{MigratingTable, Table};
 use serde::{Deserialize, Serialize};
 use simulator::streams::scramble;
 
@@ -23,7 +23,7 @@ pub(super) struct Rows(Option<Table<u64, u64>>);
 
 impl Rows {
     /// Writes a row and may delete another, depending on `tag`. Occasionally it drops the table,
-    /// replaces it with a clone, or runs a transaction.
+    /// replaces it with a clone, migrates it, or runs a transaction.
     pub(super) fn write(&mut self, tag: u64, context: &mut Context<'_>) {
         let choice = scramble(tag);
         let table = self.0.get_or_insert_default();
@@ -37,6 +37,7 @@ impl Rows {
             2..32 => _ = table.delete(&second),
             32 if choice.is_multiple_of(4) => delete_while_shared(table, second),
             33..48 => transact(table, choice, context),
+            48..51 => migrate(table, choice, context),
             _ => {}
         }
     }
@@ -112,6 +113,36 @@ fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>)
         table.range(..).eq(expected) && context.effects().timers == timers,
         "a transaction is not atomic"
     );
+}
+
+/// Changes rows during a migration, whose first step is in a transaction that may fail, and checks
+/// that every row is converted in the end.
+fn migrate(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>) {
+    let [changed, deleted] = [16, 24].map(|shift| (choice >> shift) % KEYS);
+    let mut expected: BTreeMap<u64, u64> = table.range(..).collect();
+    let mut migrating = MigratingTable::<u64, u64, u64>::new(std::mem::take(table));
+
+    migrating.put(&changed, &choice);
+    expected.insert(changed, choice);
+    assert!(
+        migrating.delete(&deleted) == expected.remove(&deleted)
+            && migrating.iter().eq(expected.clone()),
+        "a migration hides or repeats rows"
+    );
+
+    _ = context.transaction(&mut migrating, |migrating, context| {
+        migrating.migrate(context);
+        if choice >> 40 & 1 == 0 {
+            Ok(())
+        } else {
+            Err(())
+        }
+    });
+    // The table is smaller than a step, so no step sets a timer.
+    migrating.migrate(context);
+    assert!(migrating.is_complete(), "a migration skips rows");
+    *table = migrating.into_table();
+    assert!(table.range(..).eq(expected), "a migration changes rows");
 }
 
 /// Deletes a row while a clone shares the table's changes, so that later writes have to merge the
