@@ -300,7 +300,7 @@ impl Checkers {
         self.leader_completeness.committed_in(index)
     }
 
-    /// Allows the state of `node` to differ from the other replicas.
+    /// Allows the state of `node`, and so its replies, to differ from the other replicas'.
     pub fn exempt_state(&mut self, node: NodeId) {
         self.same_state.exempt.insert(node);
     }
@@ -502,6 +502,9 @@ impl Checkers {
 
     /// Checks a packet that a node sends to a client.
     pub fn check_reply(&mut self, node: NodeId, packet: &Bytes) -> Result {
+        if self.same_state.exempt.contains(&node) {
+            return Ok(());
+        }
         self.same_reply.check_packet(node, packet)
     }
 
@@ -524,8 +527,16 @@ impl Checkers {
 
         self.check_against_log(node, operation, applier)?;
         self.check_effect(node, operation, effect, applier)?;
-        self.at_most_once
-            .check_applied(id, operation_id, entry, effect)?;
+        match self
+            .at_most_once
+            .check_applied(id, operation_id, entry, effect)
+        {
+            // A node with another build may execute an entry that the others skip, and then stops.
+            Err(Violation::EffectsDiffer { found, known, .. })
+                if [found, known].contains(&Effect::Skipped)
+                    && self.same_state.exempt.contains(&id) => {}
+            result => result?,
+        }
         self.stated.check_applied(index, entry)?;
         self.fence.check_applied(operation_id, entry, effect)?;
         self.check_sessions(node, operation, effect, applier)?;

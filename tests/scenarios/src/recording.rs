@@ -27,8 +27,9 @@ fn recording_does_not_change_a_run() {
     for number in sample(0..6, 1) {
         // Leave out the phases that use their own cluster, because they aren't recorded.
         let seed = swarm::seed_of(3, number);
-        let without =
-            format!("--seed {seed} --without overload,catch-up,starts,timelines,rekeying,logs");
+        let without = format!(
+            "--seed {seed} --without overload,catch-up,starts,timelines,rekeying,bugs,logs"
+        );
         let case = registers().parse(&without).unwrap();
         let run = |recording| registers().run_options(&case, &case.options(), recording);
         let (report, recording) = run(Some(config()));

@@ -67,7 +67,7 @@ fn a_logged_error_fails_the_run_immediately() {
 fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in sample(0..10, 1) {
-        let without = "schemas,overload,catch-up,starts,timelines,rekeying,logs";
+        let without = "schemas,overload,catch-up,starts,timelines,rekeying,bugs,logs";
         let case = simulation
             .parse(&format!(
                 "--seed {} --without {without}",
@@ -341,7 +341,8 @@ fn recent_seeds_are_clean() {
 #[ignore = "run by `.ci/run` beside the other tests"]
 fn kept_seeds_are_clean() {
     // These runs predate the following features, which would change their schedules.
-    let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot";
+    let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot,\
+                 late-clocks,late-restores,bugs";
     let older = KEPT
         .iter()
         .map(|seed| format!("--seed {seed} --without bundles,{later}"));

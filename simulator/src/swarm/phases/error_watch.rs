@@ -26,6 +26,14 @@ impl ErrorWatch {
         }
     }
 
+    /// Creates a watch for a run in which replicas are meant to differ.
+    pub fn expecting_divergence() -> Self {
+        Self {
+            expects_divergence: true,
+            ..Self::default()
+        }
+    }
+
     /// Runs `f`, capturing this thread's events. Other subscribers don't see them.
     pub fn capture<T>(&self, f: impl FnOnce() -> T) -> T {
         tracing::subscriber::with_default(self.clone(), f)

@@ -10,7 +10,8 @@
 //!   cluster takes effect in its successor.
 //! - A replaced cluster only acknowledges writes that one of its own nodes executed.
 //! - A client learns that its session has ended before another timeline answers it.
-//! - A timeline's fencing tokens are higher than those of all earlier timelines.
+//! - A timeline's fencing tokens are higher than those of all earlier timelines, including the
+//!   tokens of its first callbacks. With clocks that are behind, they still exceed its backup's.
 //! - No seed ever repeats.
 //! - No lease starts while one from the previous timeline may still be held.
 //! - The agreed time of day keeps pace with log time, unless an operator sets it back.
@@ -49,10 +50,14 @@ pub(super) struct Ledger {
     /// The number and fencing token of each write.
     lines: Vec<(u64, u64)>,
     hash: u64,
-    /// The agreed time of day in the timeline's first entry, which evicts the old sessions.
+    /// The agreed time of day in the timeline's first entry, which ends the old sessions.
     began_on: UnixTime,
     /// The agreed time of day in the last write.
     written_on: UnixTime,
+    /// The token of the last call.
+    token: u64,
+    /// The last entry that ended sessions, and the token of its first callback.
+    closing: (LogIndex, u64),
 }
 
 /// The reply to a write.
@@ -95,6 +100,15 @@ impl Ledger {
         }
         Ok(())
     }
+
+    fn record_token(&mut self, token: u64) {
+        assert!(
+            token > self.token,
+            "the token {token} follows {}",
+            self.token
+        );
+        self.token = token;
+    }
 }
 
 impl StateMachine for Ledger {
@@ -109,6 +123,13 @@ impl StateMachine for Ledger {
 
         let token = context.token();
         let timeline = context.timeline();
+        self.record_token(token);
+        // Every timeline but the first begins by ending the sessions that it has inherited.
+        assert!(
+            self.closing.0 == 0 || self.closing.1 >= timeline.first_token(),
+            "a session ended with a token of the previous timeline"
+        );
+
         let offset = context
             .wall_clock()
             .as_nanos()
@@ -133,11 +154,17 @@ impl StateMachine for Ledger {
     }
 
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
+        self.record_token(context.token());
         self.hash = scramble(self.hash ^ context.token()) ^ context.seed();
     }
 
     fn session_closed(&mut self, _: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        if reason == SessionEnd::Evicted {
+        self.record_token(context.token());
+        if self.closing.0 != context.index() {
+            self.closing = (context.index(), context.token());
+        }
+        // The step in log time expires the sessions of an old backup before they can be evicted.
+        if matches!(reason, SessionEnd::Evicted | SessionEnd::Expired) {
             self.began_on = context.wall_clock();
         }
     }
@@ -184,6 +211,8 @@ struct Timeline {
     replies: BTreeMap<usize, Appended>,
     /// The largest [`Appended::offset`] since an operator last confirmed the clocks.
     offset: Duration,
+    /// Whether the clocks were behind when it began, so that it may repeat the lost end's tokens.
+    is_behind: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -253,6 +282,16 @@ impl Audit {
     /// Records that an operator confirmed the clocks, which may set the time of day back.
     pub(super) fn accept_time(&mut self) {
         self.current_mut().offset = Duration::ZERO;
+    }
+
+    /// Records that the current timeline begins with clocks that are behind.
+    pub(super) fn set_behind(&mut self) {
+        self.current_mut().is_behind = true;
+    }
+
+    /// Whether the current timeline began with clocks that are behind.
+    pub(super) fn is_behind(&self) -> bool {
+        self.timelines[self.current()].is_behind
     }
 
     /// Records that a client learned that its session ended.
@@ -328,7 +367,8 @@ impl Audit {
     }
 
     fn check_tokens(&self) -> Checked {
-        let ranges: Vec<_> = self.timelines.iter().filter_map(Timeline::tokens).collect();
+        let on_time = self.timelines.iter().filter(|timeline| !timeline.is_behind);
+        let ranges: Vec<_> = on_time.filter_map(Timeline::tokens).collect();
         for pair in ranges.windows(2) {
             let earlier = pair[0].end();
             let later = pair[1].start();

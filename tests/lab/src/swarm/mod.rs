@@ -2,10 +2,12 @@
 //!
 //! After a clean run, some seeds continue with a second cluster. They overload it ([`Overload`]),
 //! let a follower catch up ([`CatchUp`]), stop and start its nodes ([`Starts`]), restore or recover
-//! it ([`Timelines`]), or rotate its keys ([`Rekeying`]). Others compare execution with and without
-//! worker threads on [random logs](crate::workers::logs).
+//! it ([`Timelines`]), rotate its keys ([`Rekeying`]), or give its service a bug ([`Bugs`]). Others
+//! compare execution with and without worker threads on [random logs](crate::workers::logs).
 
+mod bugs;
 mod catch_up;
+mod fragile;
 mod ledger;
 pub mod model;
 mod overload;
@@ -22,6 +24,7 @@ mod witness;
 use simulator::World;
 use simulator::swarm::{Case, Report, Verdict};
 
+pub use bugs::{Bug, Bugs};
 pub use catch_up::{CatchUp, Missed};
 pub use overload::{Bottleneck, Overload};
 pub use registers::{LongRegisters, check_of, registers};

@@ -12,6 +12,7 @@ use simulator::swarm::phases::ErrorWatch;
 use simulator::swarm::{Case, FurtherPhases, Options, Report, Verdict};
 use simulator::{World, panics};
 
+use super::bugs::Bugs;
 use super::catch_up::CatchUp;
 use super::overload::Overload;
 use super::rekeying::Rekeying;
@@ -81,7 +82,18 @@ const FEATURES: &[Feature] = &[
             timelines.begins_ahead = false;
         }
     }),
+    ("late-clocks", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.ends_behind = false;
+        }
+    }),
+    ("late-restores", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.restores_late = false;
+        }
+    }),
     ("rekeying", |phases| phases.rekeying = None),
+    ("bugs", |phases| phases.bugs = None),
     ("catch-up", |phases| phases.catch_up = None),
     ("logs", |phases| phases.has_logs = false),
     ("overload", |phases| phases.overload = None),
@@ -105,6 +117,7 @@ struct Phases {
     starts: Option<Starts>,
     timelines: Option<Timelines>,
     rekeying: Option<Rekeying>,
+    bugs: Option<Bugs>,
     has_logs: bool,
 }
 
@@ -117,6 +130,7 @@ impl Phases {
             starts: Starts::draw(draw),
             timelines: Timelines::draw(draw),
             rekeying: Rekeying::draw(draw),
+            bugs: Bugs::draw(draw),
             has_logs: draw.chance("logs", LOGS_SHARE),
         };
 
@@ -158,6 +172,9 @@ impl FurtherPhases for OwnPhases {
         }
         if let Some(rekeying) = phases.rekeying {
             _ = write!(text, "\nrekeying   {rekeying}");
+        }
+        if let Some(bugs) = phases.bugs {
+            _ = write!(text, "\nbugs       {bugs}");
         }
         if phases.has_logs {
             _ = write!(
@@ -218,6 +235,15 @@ impl FurtherPhases for OwnPhases {
                 report,
                 |slot| rekeying.run(options, recording, slot),
                 |world| world,
+            );
+        }
+        if let Some(bugs) = phases.bugs
+            && !report.has_failed()
+        {
+            failure = run_phase(
+                report,
+                |slot| bugs.run(options, recording, slot),
+                |scenario| scenario,
             );
         }
         if phases.has_logs && !report.has_failed() {

@@ -63,6 +63,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Error of a clock that's set a day ahead, in nanoseconds.
 const AHEAD: i64 = 86_400_000_000_000;
+/// How long a cluster may stay lost. Longer than a session lasts.
+const LONG_LOSS: Duration = Duration::from_secs(600);
 /// How many of a lost cluster's last datagrams are replayed later.
 const LATE_MAX: usize = 96;
 
@@ -77,6 +79,10 @@ pub struct Timelines {
     pub has_remnants: bool,
     /// Whether the initial clocks are a day ahead until the operator corrects them.
     pub begins_ahead: bool,
+    /// Whether the clocks are a day behind after a restore in the last episode.
+    pub ends_behind: bool,
+    /// Whether a restore comes so late that the backup's sessions have expired.
+    pub restores_late: bool,
     /// Whether one archiver follows all timelines.
     pub archives: bool,
     /// Probability of each of loss, duplication and reordering during the faults.
@@ -94,6 +100,8 @@ impl Timelines {
             crashes: draw.chance("restore crashes", 0.7),
             has_remnants: draw.chance("remnants", 0.7),
             begins_ahead: draw.chance("early clocks", 0.4),
+            ends_behind: draw.chance("late clocks", 0.3),
+            restores_late: draw.chance("late restores", 0.3),
             archives: draw.chance("archived timelines", 0.4),
             loss: draw.share("loss of histories", 0.1),
         })
@@ -150,13 +158,16 @@ impl fmt::Display for Timelines {
             crashes,
             has_remnants,
             begins_ahead,
+            ends_behind,
+            restores_late,
             archives,
             loss,
         } = self;
         write!(
             f,
             "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks \
-             {begins_ahead}, archives {archives}, loss {:.1}%",
+             {begins_ahead}, late clocks {ends_behind}, late restores {restores_late}, archives \
+             {archives}, loss {:.1}%",
             loss * 100.0
         )
     }
@@ -261,7 +272,7 @@ impl<'a> Phase<'a> {
             self.correct_clocks()?;
         }
 
-        for _ in 0..EPISODES {
+        for episode in 1..=EPISODES {
             self.begin_faults();
             for _ in 0..self.rng.random_range(1..=2) {
                 self.back_up()?;
@@ -270,9 +281,13 @@ impl<'a> Phase<'a> {
             if self.options.recovers && self.nodes.len() > 1 && self.rng.random_bool(0.6) {
                 self.recover()?;
             } else {
-                self.restore()?;
+                self.restore(self.options.ends_behind && episode == EPISODES)?;
             }
             self.settle()?;
+            // Log time makes no step towards clocks that are behind.
+            if self.audit.is_behind() {
+                continue;
+            }
 
             let ledger: &Ledger = self.world.service(self.nodes[0]);
             let checked = ledger.check_step(self.replaced_on, self.world.true_time_of_day());
@@ -605,7 +620,7 @@ impl Phase<'_> {
         self.set_clocks(0);
 
         // With a slow service, the next leader learns the clocks before the agreed time.
-        self.set_service_delay(Duration::from_millis(10));
+        self.set_service_delay(Duration::from_millis(40));
         self.submit(0);
         self.settle()?;
         self.set_service_delay(Duration::ZERO);
@@ -733,7 +748,7 @@ impl Phase<'_> {
     }
 
     /// Loses all nodes, restores a backup on each new host, and starts the nodes one by one.
-    fn restore(&mut self) -> Step {
+    fn restore(&mut self, is_behind: bool) -> Step {
         let (lost, late) = self.lose_nodes(None);
         self.disk.lose_power(Loss::Random);
         let chosen = self.choose_backup();
@@ -748,6 +763,13 @@ impl Phase<'_> {
         // Some backups must be older than the tolerance for the agreed time.
         if self.rng.random_bool(0.3) {
             self.pass(500)?;
+        }
+        if self.options.restores_late {
+            self.world.clocks_mut().leap(LONG_LOSS);
+        }
+        if is_behind {
+            self.set_clocks(-AHEAD);
+            self.audit.set_behind();
         }
         self.replaced_on = self.world.true_time_of_day();
 
