@@ -95,7 +95,7 @@ fn a_wait_is_in_time_or_late_or_stalled() {
 fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in sample(0..10, 1) {
-        let without = "schemas,overload,catch-up,starts,timelines,rekeying,logs";
+        let without = "schemas,overload,catch-up,starts,timelines,rekeying,bugs,logs";
         let case = simulation
             .parse(&format!(
                 "--seed {} --without {without}",
@@ -383,7 +383,7 @@ fn outlier_seeds_are_clean_apart_from_bounds() {
 fn kept_seeds_are_clean() {
     // These runs predate the following features, which would change their schedules.
     let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot,\
-                 impatience,late-requests,ambushes";
+                 impatience,late-requests,ambushes,late-clocks,late-restores,bugs";
     let older = KEPT
         .iter()
         .map(|seed| format!("--seed {seed} --without bundles,{later}"));
