@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::{
-    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route, SlowRead,
-    StateDigest, Step, VIEWS_PER_WORKER, Work,
+    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route,
+    SchedulerAction, SlowRead, StateDigest, VIEWS_PER_WORKER, Work,
 };
 use hovercraft_core::service::Machine;
 use r2p2::Address;
@@ -280,8 +280,8 @@ impl Twin {
             (_, Some(pull @ Work::Pull { .. })) => _ = self.applier.handle(pull, &mut |_, _| ())?,
             (_, Some(work)) => _ = self.applier.handle(work, send)?,
             (_, None) => match self.applier.step(send)? {
-                Some(Step::Dispatch(job)) => self.jobs.push_back(job),
-                Some(Step::Read(read)) => self.slow_reads.push_back(read),
+                Some(SchedulerAction::Dispatch(job)) => self.jobs.push_back(job),
+                Some(SchedulerAction::Read(read)) => self.slow_reads.push_back(read),
                 step => return Ok(step.is_some()),
             },
         }

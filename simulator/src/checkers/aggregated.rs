@@ -32,7 +32,7 @@ pub struct Aggregated {
     /// Keyed by aggregator number and arm id.
     armed: BTreeMap<(u16, u64), Arming>,
     /// Keyed by aggregator number, arm id and member.
-    progress: BTreeMap<(u16, u64, MemberId), Progress>,
+    progress: BTreeMap<(u16, u64, MemberId), MemberIndexes>,
     /// The term and request number for which each arm id was issued, by any process.
     issued: Recent<u64, ArmOrigin, HISTORY_MAX>,
 }
@@ -51,7 +51,7 @@ struct Arming {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Progress {
+struct MemberIndexes {
     matched: LogIndex,
     applied: LogIndex,
 }
@@ -97,7 +97,7 @@ impl Aggregated {
                 trim_history(&mut self.requests);
             }
             Message::Append(append) if self.is_armed(number, append.arm, envelope.term) => {
-                let progress = Progress {
+                let progress = MemberIndexes {
                     matched: append.persisted,
                     applied: 0,
                 };
@@ -107,7 +107,7 @@ impl Aggregated {
                 if let Some(arming) = self.armed.get(&(number, ack.arm))
                     && arming.request.epoch == ack.epoch
                 {
-                    let progress = Progress {
+                    let progress = MemberIndexes {
                         matched: ack.matched,
                         applied: ack.applied,
                     };
@@ -225,7 +225,13 @@ impl Aggregated {
     }
 
     /// Ignores senders that the arm request doesn't name.
-    fn record_progress(&mut self, number: u16, arm: u64, envelope: &Envelope, progress: Progress) {
+    fn record_progress(
+        &mut self,
+        number: u16,
+        arm: u64,
+        envelope: &Envelope,
+        progress: MemberIndexes,
+    ) {
         let Some(arming) = self.armed.get(&(number, arm)) else {
             return;
         };

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_commands::checked::{CheckedLoad, Clients, Crashes, Plan, Progress};
+use hovercraft_commands::checked::{CheckedLoad, Clients, Crashes, Plan, RoundProgress};
 use hovercraft_config::ClientOptions;
 use hovercraft_kv::checked::{Load, Mix, Shares};
 use r2p2_udp::Clock;
@@ -51,7 +51,7 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
     } else {
         OPERATIONS_PER_SECOND_MAX
     };
-    let may_submit = move |progress: Progress| {
+    let may_submit = move |progress: RoundProgress| {
         let allowed = (progress.elapsed.as_secs_f64() + 0.5) * rate;
         progress.submitted_total as f64 <= allowed
     };

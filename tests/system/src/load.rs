@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use hovercraft_commands::checked::{CheckedLoad, Clients, Plan, Progress, Record};
+use hovercraft_commands::checked::{CheckedLoad, Clients, Plan, Record, RoundProgress};
 use hovercraft_config::ClientOptions;
 use hovercraft_kv::checked;
 use r2p2_udp::Clock;
@@ -63,7 +63,7 @@ impl Load {
             in_flight,
             options: Box::new(move |_| Ok(options.clone())),
             may_submit: Box::new(
-                move |Progress {
+                move |RoundProgress {
                           elapsed,
                           submitted_by_client: own,
                           ..

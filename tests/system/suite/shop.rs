@@ -383,19 +383,19 @@ fn next_process(id: u16) -> u16 {
 
 /// One customer per process, each ordering tea in a loop and checking that it sees its own order.
 struct Load {
-    progress: Arc<Progress>,
+    progress: Arc<LoadState>,
     customers: Vec<JoinHandle<Vec<u64>>>,
 }
 
 #[derive(Default)]
-struct Progress {
+struct LoadState {
     orders: AtomicU64,
     is_stopping: AtomicBool,
 }
 
 impl Load {
     fn start(web: &Web) -> Self {
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(LoadState::default());
         let customers = IDS.map(|home| {
             let web = web.clone();
             let progress = Arc::clone(&progress);

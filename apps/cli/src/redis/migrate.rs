@@ -12,7 +12,9 @@ use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say, tell};
 use hovercraft_commands::command::{EXIT_FAILED, tell_progress};
 use hovercraft_commands::output::pluralize;
-use hovercraft_redis::moving::{Directory, Error, Export, Importer, Observer, Progress, Source};
+use hovercraft_redis::moving::{
+    Directory, Error, Export, ImportProgress, Importer, Observer, Source,
+};
 use hovercraft_redis::read_password;
 use r2p2_udp::Clock;
 
@@ -263,7 +265,7 @@ impl Drop for ProgressLine {
 struct ImportObserver {
     signals: StopSignals,
     line: ProgressLine,
-    activity: Option<Discriminant<Progress>>,
+    activity: Option<Discriminant<ImportProgress>>,
 }
 
 impl ImportObserver {
@@ -277,7 +279,7 @@ impl ImportObserver {
 }
 
 impl Observer for ImportObserver {
-    fn report(&mut self, progress: Progress) {
+    fn report(&mut self, progress: ImportProgress) {
         let activity = Some(discriminant(&progress));
         let is_new_activity = self.activity != activity;
         self.activity = activity;
@@ -286,22 +288,24 @@ impl Observer for ImportObserver {
         }
 
         let is_complete =
-            matches!(progress, Progress::Uploading { sent, len } if len == Some(sent));
+            matches!(progress, ImportProgress::Uploading { sent, len } if len == Some(sent));
         self.line
             .show(is_new_activity || is_complete, || match progress {
-                Progress::Waiting => "waiting for the source".to_owned(),
-                Progress::Uploading { sent, len } => format!("sent {}", format_progress(sent, len)),
-                Progress::Checking => "checking the file on one node".to_owned(),
-                Progress::Loading { keys } => {
+                ImportProgress::Waiting => "waiting for the source".to_owned(),
+                ImportProgress::Uploading { sent, len } => {
+                    format!("sent {}", format_progress(sent, len))
+                }
+                ImportProgress::Checking => "checking the file on one node".to_owned(),
+                ImportProgress::Loading { keys } => {
                     format!("loading {} on all nodes", pluralize(keys, "key"))
                 }
-                Progress::Following { bytes, delay } => {
+                ImportProgress::Following { bytes, delay } => {
                     format!(
                         "following: lag {bytes} bytes, {:.1} s; Ctrl-C finishes the move",
                         delay.as_secs_f64()
                     )
                 }
-                Progress::Retrying(why) => format!("{why}; trying again"),
+                ImportProgress::Retrying(why) => format!("{why}; trying again"),
             });
     }
 

@@ -6,7 +6,7 @@ use hovercraft_commands::audit::hex;
 use serde_json::{Value, json};
 
 use super::value;
-use crate::moving::step::{STEP, Step};
+use crate::moving::step::{ImportStep, STEP};
 use crate::notice::{MAGIC, Notice};
 use crate::request::{Job, PIECE, Part, Piece, Request};
 use crate::resp::Command;
@@ -25,7 +25,7 @@ pub(super) fn format_request(request: &Bytes) -> Option<Value> {
             Some(json!({ "connection": connection, "offset": offset, "piece": piece }))
         }
         [STEP, ..] => {
-            let (_, _token, step) = decode::<(u8, u64, Step)>(request).ok()?;
+            let (_, _token, step) = decode::<(u8, u64, ImportStep)>(request).ok()?;
             Some(import_step(&step))
         }
         _ => {
@@ -96,19 +96,19 @@ fn format_command(command: &Command) -> Value {
     words.into()
 }
 
-fn import_step(step: &Step) -> Value {
+fn import_step(step: &ImportStep) -> Value {
     match step {
-        Step::Begin { .. } => json!({ "import": "begin" }),
-        Step::Resume => json!({ "import": "resume" }),
-        Step::Upload { offset, bytes } => {
+        ImportStep::Begin { .. } => json!({ "import": "begin" }),
+        ImportStep::Resume => json!({ "import": "resume" }),
+        ImportStep::Upload { offset, bytes } => {
             json!({ "import": "upload", "offset": offset, "piece": format_fragment(bytes) })
         }
-        Step::Load(_) => json!({ "import": "load" }),
-        Step::Stream { bytes, .. } => {
+        ImportStep::Load(_) => json!({ "import": "load" }),
+        ImportStep::Stream { bytes, .. } => {
             json!({ "import": "stream", "piece": format_fragment(bytes) })
         }
-        Step::Finish => json!({ "import": "finish" }),
-        Step::Abort => json!({ "import": "abort" }),
+        ImportStep::Finish => json!({ "import": "finish" }),
+        ImportStep::Abort => json!({ "import": "abort" }),
     }
 }
 
@@ -217,7 +217,7 @@ mod tests {
             Some(json!({ "connection": 5, "offset": 7, "piece": r"\xff$8\r\nFLUSHALL\r\n" }))
         );
         assert_eq!(
-            format_request(&encode(&(STEP, 9_u64, Step::Abort))),
+            format_request(&encode(&(STEP, 9_u64, ImportStep::Abort))),
             Some(json!({ "import": "abort" }))
         );
         assert_eq!(format_request(&Bytes::from_static(b"\x01\xff")), None);

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use hovercraft::Instant;
 
-use super::progress::{Error, Observer, Progress};
+use super::progress::{Error, ImportProgress, Observer};
 use super::session::Session;
 use super::source::{Connection, READ_TIMEOUT, Source};
-use super::step::{Position, Step};
+use super::step::{ImportStep, Position};
 use crate::resp::{Blob, write};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ impl<'a> Follower<'a> {
                 .and_then(|(link, position)| self.forward_stream(link, position));
             match result {
                 Err(Error::Unavailable(why)) if self.has_connected && !self.is_finishing => {
-                    self.observer.report(Progress::Retrying(why));
+                    self.observer.report(ImportProgress::Retrying(why));
                 }
                 result => return result,
             }
@@ -153,13 +153,13 @@ impl<'a> Follower<'a> {
 
         let is_retry = self.has_connected;
         let step = if is_retry {
-            Step::Resume
+            ImportStep::Resume
         } else {
-            Step::Begin { follows: true }
+            ImportStep::Begin { follows: true }
         };
         let copy = self.session.step(step)?;
         self.has_connected = true;
-        self.observer.report(Progress::Waiting);
+        self.observer.report(ImportProgress::Waiting);
 
         let (history, next_offset) = match &copy {
             Some(copy) => (
@@ -309,7 +309,7 @@ impl<'a> Follower<'a> {
                 pending_samples.pop_front();
             }
 
-            self.session.step(Step::Stream {
+            self.session.step(ImportStep::Stream {
                 bytes: Blob(bytes),
                 end: position.clone(),
             })?;
@@ -324,6 +324,7 @@ impl<'a> Follower<'a> {
         let delay = pending_samples.front().map_or(Duration::ZERO, |oldest| {
             self.session.now().since(oldest.taken_at)
         });
-        self.observer.report(Progress::Following { bytes, delay });
+        self.observer
+            .report(ImportProgress::Following { bytes, delay });
     }
 }

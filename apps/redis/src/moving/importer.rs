@@ -11,7 +11,7 @@ use super::follow::Follower;
 use super::progress::{Error, Observer};
 use super::session::{Session, TICK};
 use super::source::Source;
-use super::step::Step;
+use super::step::ImportStep;
 
 /// Imports Redis data into a cluster. Requires a key with operator permission.
 ///
@@ -48,7 +48,7 @@ impl Importer {
                         "the file is not an RDB file: it does not begin with `REDIS`".to_owned(),
                     ));
                 }
-                self.session.step(Step::Begin { follows: false })?;
+                self.session.step(ImportStep::Begin { follows: false })?;
             } else if piece.is_empty() {
                 return self.session.load(None, observer, &mut || {});
             }
@@ -109,7 +109,7 @@ impl Importer {
     /// # Errors
     /// Fails if the cluster has no such copy, or doesn't reply.
     pub fn finish(&mut self) -> Result<(), Error> {
-        self.session.step(Step::Finish).map(drop)
+        self.session.step(ImportStep::Finish).map(drop)
     }
 
     /// Discards an unfinished import, and allows writes again.
@@ -117,7 +117,7 @@ impl Importer {
     /// # Errors
     /// Fails if there is no such import, or the cluster doesn't reply.
     pub fn abort(&mut self) -> Result<(), Error> {
-        self.session.step(Step::Abort).map(drop)
+        self.session.step(ImportStep::Abort).map(drop)
     }
 
     /// Whether the cluster held a read-only copy of a running Redis as of its last reply.

@@ -14,7 +14,7 @@ pub(crate) mod step;
 
 pub use export::Export;
 pub use importer::Importer;
-pub use progress::{Error, Observer, Progress};
+pub use progress::{Error, ImportProgress, Observer};
 pub use source::Source;
 
 pub use crate::server::Directory;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The current stage of an [`Importer`](super::Importer).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Progress {
+pub enum ImportProgress {
     /// The source hasn't started sending its RDB file.
     Waiting,
     /// The RDB file is being uploaded to the nodes.
@@ -35,7 +35,7 @@ pub enum Progress {
 /// Watches and interrupts an [`Importer`](super::Importer).
 pub trait Observer {
     /// Receives a progress update, up to thousands of times per second.
-    fn report(&mut self, progress: Progress);
+    fn report(&mut self, progress: ImportProgress);
 
     /// Returns whether the user has asked to stop since the last call.
     fn take_interrupt(&mut self) -> bool;

@@ -10,8 +10,8 @@ use hovercraft::Instant;
 use hovercraft::client::{CallErrorKind, ClientOptions, LastError, PipelinedClient};
 use hovercraft::service::{decode, encode};
 
-use super::progress::{Error, Observer, Progress};
-use super::step::{CHECK, Position, STEP, Step};
+use super::progress::{Error, ImportProgress, Observer};
+use super::step::{CHECK, ImportStep, Position, STEP};
 use crate::notice::{MAGIC, Notice};
 use crate::request::{OVERHEAD_MAX, PIECE_LEN};
 use crate::resp::Blob;
@@ -83,12 +83,12 @@ impl Session {
     ) -> Result<(), Error> {
         let offset = *sent;
         *sent += piece.len() as u64;
-        self.step(Step::Upload {
+        self.step(ImportStep::Upload {
             offset,
             bytes: Blob(piece),
         })?;
 
-        observer.report(Progress::Uploading {
+        observer.report(ImportProgress::Uploading {
             sent: *sent,
             len: file_len,
         });
@@ -105,26 +105,26 @@ impl Session {
         observer: &mut dyn Observer,
         on_wait: &mut dyn FnMut(),
     ) -> Result<u64, Error> {
-        observer.report(Progress::Checking);
+        observer.report(ImportProgress::Checking);
         let reply = self.call(Class::Read, &encode(&(CHECK, self.token)), on_wait)?;
         let keys = decode(&reply).map_err(|_| decode_error())?;
         if observer.take_interrupt() {
             return Err(Error::Interrupted);
         }
 
-        observer.report(Progress::Loading { keys });
-        self.step_with_callback(Step::Load(position), on_wait)?;
+        observer.report(ImportProgress::Loading { keys });
+        self.step_with_callback(ImportStep::Load(position), on_wait)?;
         Ok(keys)
     }
 
     /// Executes a step, and returns the position of the cluster's copy if it has one.
-    pub(super) fn step(&mut self, step: Step) -> Result<Option<Position>, Error> {
+    pub(super) fn step(&mut self, step: ImportStep) -> Result<Option<Position>, Error> {
         self.step_with_callback(step, &mut || {})
     }
 
     fn step_with_callback(
         &mut self,
-        step: Step,
+        step: ImportStep,
         on_wait: &mut dyn FnMut(),
     ) -> Result<Option<Position>, Error> {
         let reply = self.call(Class::Write, &encode(&(STEP, self.token, step)), on_wait)?;

@@ -1,7 +1,7 @@
 //! The protocol between an importer and the service.
 //!
 //! An importer sends one request at a time. A request consists either of [`STEP`], a token and a
-//! [`Step`], or of [`CHECK`] and a token. The token is a random value that identifies the import.
+//! [`ImportStep`], or of [`CHECK`] and a token. The token is a random value that identifies the import.
 //! The service accepts only the token of the latest `Begin` step, so two importers can't mix their
 //! data.
 //!
@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::resp::Blob;
 
-/// First byte of a write that carries a [`Step`].
+/// First byte of a write that carries a [`ImportStep`].
 pub(crate) const STEP: u8 = 16;
 /// First byte of a read that test-loads the uploaded file, and returns its number of keys.
 pub(crate) const CHECK: u8 = 17;
 
 #[derive(Serialize, Deserialize, Debug)]
-pub(crate) enum Step {
+pub(crate) enum ImportStep {
     /// Makes an empty cluster read-only, or takes over an unfinished import. Once data has been
     /// imported, only an importer that `follows` a running Redis may take over.
     Begin { follows: bool },

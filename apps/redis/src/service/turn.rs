@@ -18,7 +18,7 @@ use super::{MALFORMED, reply_size};
 use crate::counters::Report;
 use crate::event::{Event, PUBLISHED_MAX};
 use crate::listing::Listing;
-use crate::moving::step::{Position, Step};
+use crate::moving::step::{ImportStep, Position};
 use crate::notice::{FIRST, LAST, MAGIC, Notice};
 use crate::request::{BURST_MAX, DATABASES, Job, LEN_MAX, Mode, Origin, Part, Request, Watched};
 use crate::resp::{Blob, Command, Pipeline, read, write};
@@ -1009,7 +1009,7 @@ impl Turn<'_> {
             reply.refuse(NOT_OPERATOR);
             return;
         }
-        let Ok((_, token, step)) = decode::<(u8, u64, Step)>(request) else {
+        let Ok((_, token, step)) = decode::<(u8, u64, ImportStep)>(request) else {
             reply.refuse(MALFORMED);
             return;
         };
@@ -1029,12 +1029,12 @@ impl Turn<'_> {
     }
 
     /// Validates an importer's step against the state of the import, and executes it.
-    fn execute_step(&mut self, token: u64, step: Step) -> Result<(), StepError> {
+    fn execute_step(&mut self, token: u64, step: ImportStep) -> Result<(), StepError> {
         let client = self.context.client();
         let import = &mut self.state.import;
         if matches!(
             step,
-            Step::Upload { .. } | Step::Load(_) | Step::Stream { .. }
+            ImportStep::Upload { .. } | ImportStep::Load(_) | ImportStep::Stream { .. }
         ) {
             import
                 .check_token(token, client)
@@ -1042,12 +1042,12 @@ impl Turn<'_> {
         }
 
         match step {
-            Step::Resume if !import.has_begun_with(token) => {
+            ImportStep::Resume if !import.has_begun_with(token) => {
                 return Err(StepError::Refused(REPLACED));
             }
-            Step::Begin { .. } | Step::Resume => {
+            ImportStep::Begin { .. } | ImportStep::Resume => {
                 let has_copy = import.position().is_some();
-                if has_copy && matches!(step, Step::Begin { follows: false }) {
+                if has_copy && matches!(step, ImportStep::Begin { follows: false }) {
                     return Err(StepError::Refused(HAS_COPY));
                 }
                 if !has_copy && self.has_data() {
@@ -1057,15 +1057,15 @@ impl Turn<'_> {
                 // The timer may be late, and loading the file replaces all expiry times.
                 self.notify_expired(usize::MAX);
             }
-            Step::Upload { offset: 0, bytes } => {
+            ImportStep::Upload { offset: 0, bytes } => {
                 *import.staged_mut() = Staged::default();
                 import.staged_mut().append(&bytes);
             }
-            Step::Upload { offset, bytes } if offset == import.staged().len() => {
+            ImportStep::Upload { offset, bytes } if offset == import.staged().len() => {
                 import.staged_mut().append(&bytes)
             }
-            Step::Load(position) if import.staged().len() > 0 => self.load_upload(position),
-            Step::Stream { bytes, end } if import.is_next(bytes.len(), &end) => {
+            ImportStep::Load(position) if import.staged().len() > 0 => self.load_upload(position),
+            ImportStep::Stream { bytes, end } if import.is_next(bytes.len(), &end) => {
                 let commands = import
                     .feed(&bytes, &end, wall_clock_micros(&self.context))
                     .map_err(StepError::Broken)?;
@@ -1075,20 +1075,22 @@ impl Turn<'_> {
                 self.notify_expired(usize::MAX);
                 self.serve_waiters();
             }
-            Step::Upload { .. } | Step::Load(_) | Step::Stream { .. } => {
+            ImportStep::Upload { .. } | ImportStep::Load(_) | ImportStep::Stream { .. } => {
                 return Err(StepError::Refused(OUT_OF_ORDER));
             }
-            Step::Finish if import.position().is_some() => {
+            ImportStep::Finish if import.position().is_some() => {
                 import.end();
                 self.serve_all_waiters();
             }
-            Step::Finish => {
+            ImportStep::Finish => {
                 return Err(StepError::Refused(
                     "the cluster has no data of an unfinished `import --follow`",
                 ));
             }
-            Step::Abort if import.is_running() => self.discard_import(),
-            Step::Abort => return Err(StepError::Refused("the cluster has no unfinished import")),
+            ImportStep::Abort if import.is_running() => self.discard_import(),
+            ImportStep::Abort => {
+                return Err(StepError::Refused("the cluster has no unfinished import"));
+            }
         }
         Ok(())
     }

@@ -36,7 +36,7 @@ pub(crate) fn stream(
         _guard: guard,
     };
     let events = Events(Some(Box::pin(async {
-        Step {
+        StreamItem {
             event: first,
             rest: Some(source),
         }
@@ -57,12 +57,12 @@ struct Source {
     _guard: Option<SessionGuard>,
 }
 
-struct Step {
+struct StreamItem {
     event: Bytes,
     rest: Option<Source>,
 }
 
-impl Step {
+impl StreamItem {
     fn last(end: EndReason) -> Self {
         Self {
             event: end.to_event(),
@@ -73,25 +73,25 @@ impl Step {
 
 /// A response body that pulls an event only when the connection can write it. The rest stay in the
 /// backlog, where they can be evicted.
-struct Events(Option<Pin<Box<dyn Future<Output = Step> + Send>>>);
+struct Events(Option<Pin<Box<dyn Future<Output = StreamItem> + Send>>>);
 
 impl Source {
     /// Waits for the next event, or yields a keep-alive comment. Ends the stream if the caller's
     /// token has been revoked.
-    async fn next(mut self) -> Step {
+    async fn next(mut self) -> StreamItem {
         let next = tokio::time::timeout(COMMENT_INTERVAL, self.reader.next())
             .await
             .unwrap_or(Ok(COMMENT));
         if !self.state.is_token_valid(&self.caller) {
-            return Step::last(EndReason::Unauthorized);
+            return StreamItem::last(EndReason::Unauthorized);
         }
 
         match next {
-            Ok(event) => Step {
+            Ok(event) => StreamItem {
                 event,
                 rest: Some(self),
             },
-            Err(end) => Step::last(end),
+            Err(end) => StreamItem::last(end),
         }
     }
 }
@@ -107,7 +107,7 @@ impl hyper::body::Body for Events {
         let Some(step) = &mut self.0 else {
             return Poll::Ready(None);
         };
-        let Step { event, rest } = ready!(step.as_mut().poll(context));
+        let StreamItem { event, rest } = ready!(step.as_mut().poll(context));
         self.0 = rest.map(|source| Box::pin(source.next()) as _);
         Poll::Ready(Some(Ok(Frame::data(event))))
     }

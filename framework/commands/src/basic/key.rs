@@ -73,7 +73,7 @@ enum Command {
     Replace {
         /// Step to perform.
         #[arg(value_enum, value_name = "STEP")]
-        step: Step,
+        step: RotationStep,
         /// The cluster's key file.
         #[arg(long, value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
         cluster: PathBuf,
@@ -94,7 +94,7 @@ const DEFAULT_CLUSTER_KEY_FILE: &str = "cluster.key";
 
 /// A step of key replacement.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-enum Step {
+enum RotationStep {
     /// Add new keys, which are accepted but not used yet.
     Add,
     /// Switch to the new keys, while still accepting the old ones.
@@ -159,13 +159,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         Command::Replace { step, cluster } => {
             let (rotation, next_step) = match step {
-                Step::Add => (Rotation::Add, "run `hovercraft key replace use`"),
-                Step::Use => (
+                RotationStep::Add => (Rotation::Add, "run `hovercraft key replace use`"),
+                RotationStep::Use => (
                     Rotation::Use,
                     "issue new files to clients, give Prometheus the new token from `hovercraft \
                      key metrics`, and run `hovercraft key replace drop`",
                 ),
-                Step::Drop => (
+                RotationStep::Drop => (
                     Rotation::Drop,
                     "take a new backup, because those from before `use` need the old file or \
                      --trust",

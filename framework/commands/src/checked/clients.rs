@@ -48,7 +48,7 @@ pub struct Plan {
     /// move that thread into a network namespace.
     pub options: Box<dyn Fn(u64) -> io::Result<ClientOptions> + Send + Sync>,
     /// Rate limit: whether a client may submit another operation now.
-    pub may_submit: Box<dyn Fn(Progress) -> bool + Send + Sync>,
+    pub may_submit: Box<dyn Fn(RoundProgress) -> bool + Send + Sync>,
     /// Simulated crashes, if any.
     pub crashes: Option<Crashes>,
     /// Whether each [`read`](Clients::read) connects a new client. Otherwise it reuses the first
@@ -58,7 +58,7 @@ pub struct Plan {
 
 /// Progress of the current round, for [`Plan::may_submit`].
 #[derive(Clone, Copy, Debug)]
-pub struct Progress {
+pub struct RoundProgress {
     /// Time since the round started.
     pub elapsed: Duration,
     /// Operations submitted by this client.
@@ -386,7 +386,7 @@ impl<'a> Worker<'a> {
 
         while !shared.is_paused.load(Ordering::Relaxed) {
             while self.in_flight.len() < plan.in_flight {
-                let progress = Progress {
+                let progress = RoundProgress {
                     submitted_by_client: submitted,
                     submitted_total: shared.submitted.load(Ordering::Relaxed),
                     elapsed: plan.clock.now().since(started),

@@ -5,7 +5,7 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::recording::{Part, Recording, Step};
+use super::recording::{Part, Recording, TrialCall};
 use super::replay::{RestartMode, are_same_facts, replay};
 use super::trial::{COPIES, Candidate, Trial, find_panic, take_snapshot};
 use crate::output::Failure;
@@ -150,7 +150,7 @@ impl HistoryGenerator<'_> {
     }
 
     /// Fires some of the due timers, then executes a random entry, appending each call to `steps`.
-    fn generate_entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
+    fn generate_entry(&mut self, steps: &mut Vec<TrialCall>) -> Result<(), Failure> {
         self.index += 1;
         self.now = self.next_time();
         while !self.index.is_multiple_of(OVERTAKING_INTERVAL)
@@ -215,8 +215,8 @@ impl HistoryGenerator<'_> {
         client: Option<ClientId>,
         call: Call,
         text: String,
-    ) -> Result<Step, Failure> {
-        let mut step = Step {
+    ) -> Result<TrialCall, Failure> {
+        let mut step = TrialCall {
             index: self.index,
             now: self.now,
             client,

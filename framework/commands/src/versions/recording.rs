@@ -18,7 +18,7 @@
 //! precede the end, with the facts of a [`Switch`].
 //!
 //! These files live in users' repositories for years. Any change to their meaning, including to
-//! [`Step::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`FORMAT`] and a
+//! [`TrialCall::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`FORMAT`] and a
 //! reader for the old one.
 
 use std::collections::BTreeMap;
@@ -67,13 +67,13 @@ pub(super) struct Switch {
 /// Consecutive calls and the snapshot that follows them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Part {
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<TrialCall>,
     pub(super) snapshot: Snapshot,
     pub(super) text: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Step {
+pub(super) struct TrialCall {
     /// Also determines the call's token and seed.
     pub(super) index: u64,
     pub(super) now: Instant,
@@ -93,7 +93,7 @@ pub(super) struct Fact {
     pub(super) text: String,
 }
 
-impl Step {
+impl TrialCall {
     /// Returns the call's context under the active `version`.
     ///
     /// Clients share four keys, and those with odd ids are operators, so that a history covers both
@@ -168,7 +168,7 @@ fn context_at(index: u64, now: Instant, version: u32) -> QueryContext {
         .with_timeline(Timeline::default().next(1, Instant::ZERO, CLOCK_START))
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for TrialCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sender = self.client.map_or(0, |client| client.0);
         let call = match &self.call {
@@ -341,7 +341,7 @@ impl FromStr for Recording {
 #[derive(Default)]
 struct BodyParser {
     parts: Vec<Part>,
-    steps: Vec<Step>,
+    steps: Vec<TrialCall>,
     switches: Vec<Switch>,
     has_ended: bool,
 }
@@ -392,7 +392,7 @@ impl BodyParser {
                     text: text.to_owned(),
                 });
             }
-            _ => self.steps.push(Step::parse(&words, text)?),
+            _ => self.steps.push(TrialCall::parse(&words, text)?),
         }
         Some(())
     }

@@ -1,6 +1,6 @@
 use hovercraft_core::service::Descriptor;
 
-use super::recording::{Fact, Recording, Step};
+use super::recording::{Fact, Recording, TrialCall};
 use super::trial::{COPIES, Candidate, Trial, catch_panic, has_same_bytes, take_snapshot};
 use crate::replica::{Call, Replica, Snapshot};
 
@@ -46,7 +46,7 @@ impl RestartMode {
         self,
         trial: &Trial<'_>,
         recording: &Recording,
-        execute: &mut dyn FnMut(&mut Replica, &Step) -> Result<(), String>,
+        execute: &mut dyn FnMut(&mut Replica, &TrialCall) -> Result<(), String>,
     ) -> Result<(Replica, Vec<Snapshot>), String> {
         let restore = |snapshot: &Snapshot| {
             trial
@@ -224,7 +224,7 @@ impl Comparison<'_> {
     }
 
     /// Executes a step, comparing its class and results with the recording.
-    fn check_step(&self, replica: &mut Replica, step: &Step) -> Result<(), String> {
+    fn check_step(&self, replica: &mut Replica, step: &TrialCall) -> Result<(), String> {
         if let Call::Read(request) | Call::Write(request) = &step.call {
             let current =
                 catch_panic(|| replica.classify(self.recording.descriptor.version(), request))
@@ -237,7 +237,7 @@ impl Comparison<'_> {
                 } else {
                     "write"
                 };
-                let reclassified = Step {
+                let reclassified = TrialCall {
                     call: current,
                     ..step.clone()
                 };

@@ -7,7 +7,7 @@ use hovercraft_core::StateMachine;
 use hovercraft_core::service::{Descriptor, Fit, Machine, Reply, Timers, Versions};
 use rand::rngs::SmallRng;
 
-use super::recording::{Fact, Recording, Step, fingerprint, format_time};
+use super::recording::{Fact, Recording, TrialCall, fingerprint, format_time};
 use crate::output::to_hex;
 use crate::replica::{Call, Replica, Snapshot};
 
@@ -105,7 +105,7 @@ impl<'a> Trial<'a> {
     }
 
     /// Executes `step` and returns its reply, events and timer changes.
-    pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
+    pub(super) fn execute(&self, replica: &mut Replica, step: &TrialCall) -> Vec<Fact> {
         let mut timers_before = replica.effects().timers.clone();
         if let Call::Timer(id) = step.call {
             timers_before.cancel(id);

@@ -77,7 +77,7 @@ use reply_writer::{NatRedirect, ReplyWriter, Response};
 pub use running_reads::RunningReads;
 pub(crate) use running_reads::{QueuedRead, ReadName};
 use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
-pub use scheduler::{Job, Plan, Route, Step, Ticket, WINDOW_MAX, poll_time};
+pub use scheduler::{Job, Plan, Route, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
 pub use slow_reads::{SlowRead, VIEWS_PER_WORKER};
 pub use timer_run::TimerRun;
@@ -1415,7 +1415,7 @@ impl Applier {
 
     /// Queues `work` with the `plan` that [`route`](Self::route) just returned for it.
     ///
-    /// Unless the work fails, `step` later yields the ticket exactly once, in [`Step::Executed`] or
+    /// Unless the work fails, `step` later yields the ticket exactly once, in [`SchedulerAction::Executed`] or
     /// in a job.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
         let nat_address = match &work {
@@ -1429,12 +1429,14 @@ impl Applier {
     /// Starts, executes or retires one slow read or scheduled work item, if any is ready.
     ///
     /// Fails like [`handle`](Self::handle), always with the first panic in log order.
-    pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<Step>, ApplyPanic> {
+    pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<SchedulerAction>, ApplyPanic> {
         if let Some(read) = self.take_slow_read() {
-            return Ok(Some(Step::Read(read)));
+            return Ok(Some(SchedulerAction::Read(read)));
         }
         if let Some(read) = self.take_waiting_read() {
-            return self.handle(read, send).map(|_| Some(Step::Retired));
+            return self
+                .handle(read, send)
+                .map(|_| Some(SchedulerAction::Retired));
         }
 
         let (scheduler, mut borrowed) = self.split_for_scheduler();
@@ -1446,7 +1448,7 @@ impl Applier {
             NextAction::Return(step) => step,
             NextAction::Run(mut job) => {
                 job.run();
-                let step = Step::Executed(job.ticket(), job.cost());
+                let step = SchedulerAction::Executed(job.ticket(), job.cost());
                 self.complete(job, send);
                 step
             }
@@ -1461,7 +1463,7 @@ impl Applier {
     }
 
     /// Pops the oldest scheduled work and executes whatever a worker hasn't already done.
-    fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
+    fn retire(&mut self, send: &mut Transmit<'_>) -> Result<SchedulerAction, ApplyPanic> {
         let Retired {
             ticket,
             cost,
@@ -1471,9 +1473,9 @@ impl Applier {
         } = self.scheduler.pop();
         // Work that has started has yielded its ticket already, and each is yielded only once.
         let step = if started.is_some() {
-            Step::Retired
+            SchedulerAction::Retired
         } else {
-            Step::Executed(ticket, cost)
+            SchedulerAction::Executed(ticket, cost)
         };
 
         match work {

@@ -23,7 +23,7 @@ use crate::node::replica::{Duty, Replica, RoleInTerm};
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
 use crate::node::requests::intake::Intake;
-use crate::node::requests::load::{Load, Progress};
+use crate::node::requests::load::{ExecutionCursors, Load};
 use crate::node::requests::local_reads::{LocalRead, LocalReads};
 use crate::node::requests::reads::Reads;
 use crate::node::requests::refusals::RefusalLog;
@@ -402,7 +402,7 @@ impl Parts {
             self.raft().log().last()
         };
 
-        let progress = Progress {
+        let progress = ExecutionCursors {
             last,
             dispatched,
             applied: self.execution.applied(),

@@ -10,7 +10,7 @@ use super::pieces::PieceWriter;
 use super::record::{Record, StoredTable};
 use super::saved::{Checkpoint, PieceReader};
 use super::stream::Image;
-use super::view::{Export, Step, View};
+use super::view::{Export, ExportStep, View};
 use super::{Batch, ByteTable, EngineFiles, TableId};
 use crate::panics::{catch, lock};
 use crate::service::table::bytewise::WeakTable;
@@ -444,11 +444,11 @@ impl Store {
 
         let mut views = lock(&self.views);
         match step {
-            Step::Partial { export, bytes_read } => {
+            ExportStep::Partial { export, bytes_read } => {
                 views.export = Some(export);
                 Ok(SnapshotStoreEvent::Exporting(bytes_read))
             }
-            Step::Complete(view) => {
+            ExportStep::Complete(view) => {
                 let info = view.info();
                 if views.ready.iter().all(|other| other.info() != info) {
                     views.ready.push(view);

@@ -305,7 +305,7 @@ pub(super) struct Export {
     next_chunk: u64,
 }
 
-pub(super) enum Step {
+pub(super) enum ExportStep {
     Partial {
         export: Box<Export>,
         bytes_read: u64,
@@ -326,7 +326,7 @@ impl Export {
     }
 
     /// Hashes the next few blocks. Errors are fatal to the node.
-    pub(super) fn step(mut self: Box<Self>) -> Result<Step, StorageError> {
+    pub(super) fn step(mut self: Box<Self>) -> Result<ExportStep, StorageError> {
         for _ in 0..STEP_BLOCKS {
             let number = self.next_chunk / self.view.chunks_per_block();
             let block = self.view.generate_block(number, |table, key, value| {
@@ -338,12 +338,12 @@ impl Export {
                 self.next_chunk += 1;
             }
             if self.next_chunk == self.view.info.chunks() {
-                return self.finish().map(Step::Complete);
+                return self.finish().map(ExportStep::Complete);
             }
         }
 
         let bytes_read = self.next_chunk * CHUNK_LEN as u64;
-        Ok(Step::Partial {
+        Ok(ExportStep::Partial {
             export: self,
             bytes_read,
         })

@@ -38,14 +38,14 @@ pub(super) struct Tree {
     newest: RwLock<Arc<Runs>>,
     update_lock: Mutex<()>,
     replaced: Mutex<Vec<Weak<Runs>>>,
-    progress: Mutex<Progress>,
+    progress: Mutex<CompactionState>,
     progress_changed: Condvar,
     failure: OnceLock<StorageError>,
     is_closing: AtomicBool,
 }
 
 #[derive(Default)]
-struct Progress {
+struct CompactionState {
     steps: u64,
     /// Compaction may have work, and the space for it.
     is_compacting: bool,
@@ -59,7 +59,7 @@ struct Progress {
     commit_bytes: u64,
 }
 
-impl Progress {
+impl CompactionState {
     fn request_compaction(&mut self) {
         self.is_requested = true;
         self.is_compacting = true;
@@ -79,9 +79,9 @@ impl Tree {
             file_bytes,
             update_lock: Mutex::default(),
             replaced: Mutex::default(),
-            progress: Mutex::new(Progress {
+            progress: Mutex::new(CompactionState {
                 is_compacting: !is_read_only,
-                ..Progress::default()
+                ..CompactionState::default()
             }),
             progress_changed: Condvar::new(),
             failure: OnceLock::new(),
@@ -246,11 +246,11 @@ impl Tree {
         check(self, &self.newest().encode_manifest())
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
+    fn progress(&self) -> MutexGuard<'_, CompactionState> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update_progress(&self, change: impl FnOnce(&mut Progress)) {
+    fn update_progress(&self, change: impl FnOnce(&mut CompactionState)) {
         change(&mut self.progress());
         self.progress_changed.notify_all();
     }
@@ -296,7 +296,7 @@ impl Tree {
             }
         });
 
-        let is_idle = |progress: &mut Progress| !progress.is_requested && !self.is_closing();
+        let is_idle = |progress: &mut CompactionState| !progress.is_requested && !self.is_closing();
         let wait =
             self.progress_changed
                 .wait_timeout_while(self.progress(), POLL_INTERVAL, is_idle);

@@ -105,7 +105,7 @@ enum Attempt {
     Expand,
 }
 
-enum Progress<S> {
+enum Expansion<S> {
     /// An unplaced operation returns, so there's a choice to make.
     Blocked(Frame<S>),
     /// An equal or better configuration has already been tried.
@@ -116,7 +116,7 @@ enum Progress<S> {
 
 /// One operation in a candidate order, linked to the step before it.
 #[derive(Clone, Copy)]
-struct Step {
+struct OrderLink {
     previous: u32,
     index: u32,
     position: Position,
@@ -133,7 +133,7 @@ struct Search<'t, 'a, M: Model> {
     cursor: Cursor,
     /// Keyed by event, placed writes and state.
     visited: HashMap<(u32, Bits, M::State), Merits>,
-    steps: Vec<Step>,
+    steps: Vec<OrderLink>,
     explored: u64,
     /// The furthest event reached but not passed.
     deepest_event: u32,
@@ -193,9 +193,9 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         loop {
             if let Some((event, node)) = to_advance.take() {
                 match self.advance(event, node) {
-                    Progress::Blocked(frame) => frames.push(frame),
-                    Progress::Dominated => {}
-                    Progress::Finished { trace } => {
+                    Expansion::Blocked(frame) => frames.push(frame),
+                    Expansion::Dominated => {}
+                    Expansion::Finished { trace } => {
                         return Outcome::Order(self.reconstruct_order(trace));
                     }
                 }
@@ -245,7 +245,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
     /// Moves a configuration forward to the next return of an unplaced operation, placing legal
     /// reads on the way.
-    fn advance(&mut self, first_event: u32, mut node: Node<M::State>) -> Progress<M::State> {
+    fn advance(&mut self, first_event: u32, mut node: Node<M::State>) -> Expansion<M::State> {
         node.merit.freedom = Freedom::All;
         for event in first_event.. {
             match self.sequence.events.get(event as usize) {
@@ -268,10 +268,10 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
                     self.cursor.move_to(event, self.sequence);
                     if !self.mark_visited(&mut node) {
-                        return Progress::Dominated;
+                        return Expansion::Dominated;
                     }
                     self.record_deepest(event, &node.state);
-                    return Progress::Blocked(Frame {
+                    return Expansion::Blocked(Frame {
                         event,
                         awaited: index,
                         nodes: VecDeque::from([node]),
@@ -280,7 +280,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 }
             }
         }
-        Progress::Finished {
+        Expansion::Finished {
             trace: node.last_step,
         }
     }
@@ -497,7 +497,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn push_step(&mut self, node: &mut Node<M::State>, index: u32, position: Position) {
         let step_id = self.steps.len() as u32;
         assert!(step_id < NONE, "steps are numbered with 32 bits");
-        self.steps.push(Step {
+        self.steps.push(OrderLink {
             previous: node.last_step,
             index,
             position,

@@ -30,7 +30,7 @@ use crate::swarm::operators::settings;
 use crate::swarm::options::{
     FAULTS_PER_KIND_MAX, Fault, FaultId, FaultKind, Options, RETAINED_MAX,
 };
-use crate::world::{DiskConfig, DiskFault, DiskTrap, NodeThread, Squeeze, Step};
+use crate::world::{DiskConfig, DiskFault, DiskTrap, NodeThread, Squeeze, StorageStep};
 use crate::{NetworkConfig, Party, World};
 
 const OUTPUTS_MAX: u32 = 60;
@@ -45,8 +45,8 @@ const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
 const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
 /// Steps that a `SlowStep` fault can delay, repeated for weight.
-const DELAYABLE_STEPS: [Step; 9] = {
-    use Step::{Checkpoint, Install, Read, ReadWal, Receive, Seal, Take};
+const DELAYABLE_STEPS: [StorageStep; 9] = {
+    use StorageStep::{Checkpoint, Install, Read, ReadWal, Receive, Seal, Take};
     [
         Take, Checkpoint, Read, Receive, Seal, Seal, Install, Install, ReadWal,
     ]
@@ -655,7 +655,7 @@ impl Injector {
         let step = DELAYABLE_STEPS[rng.random_range(0..DELAYABLE_STEPS.len())];
 
         // Delayed entries let the log catch up while a received snapshot is being verified.
-        if step == Step::Seal && options.network.stragglers {
+        if step == StorageStep::Seal && options.network.stragglers {
             let id = pick_victim(world, rng)?;
             self.stragglers.start(world, fault.id, id, rng);
         }

@@ -12,7 +12,7 @@ use crate::swarm::options::FaultKind::{
     RecordRot, Refusal, Replace, ServiceHang, Setting, Snapshot, SnapshotHang, Tail, Transfer,
 };
 use crate::swarm::options::Options;
-use crate::world::{Host, Step};
+use crate::world::{Host, StorageStep};
 
 /// A short stretch of a node's life in which a fault is unusually hard to handle.
 #[derive(Debug)]
@@ -145,7 +145,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
         description: "writes a snapshot or checkpoint",
         counter: "ambushes_at_snapshot",
         weight: 2,
-        gauge: |host| is_at(host, &[Step::Take, Step::Checkpoint]),
+        gauge: |host| is_at(host, &[StorageStep::Take, StorageStep::Checkpoint]),
         odds: 1.0,
         is_possible: is_durable,
         lead_ups: &[&[Snapshot]],
@@ -155,7 +155,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
         description: "reads its WAL or snapshot",
         counter: "ambushes_at_read",
         weight: 2,
-        gauge: |host| is_at(host, &[Step::Read, Step::ReadWal]),
+        gauge: |host| is_at(host, &[StorageStep::Read, StorageStep::ReadWal]),
         odds: 0.5,
         is_possible: has_transfers,
         lead_ups: &[&[Lag], &[Cut]],
@@ -165,7 +165,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
         description: "receives a snapshot",
         counter: "ambushes_at_download",
         weight: 2,
-        gauge: |host| is_at(host, &[Step::Receive]),
+        gauge: |host| is_at(host, &[StorageStep::Receive]),
         odds: 0.8,
         is_possible: has_transfers,
         lead_ups: UNTIL_TRANSFER,
@@ -175,7 +175,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
         description: "verifies a received snapshot",
         counter: "ambushes_at_verification",
         weight: 4,
-        gauge: |host| is_at(host, &[Step::Seal]),
+        gauge: |host| is_at(host, &[StorageStep::Seal]),
         odds: 1.0,
         is_possible: has_transfers,
         lead_ups: UNTIL_TRANSFER,
@@ -282,7 +282,7 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
     },
 ];
 
-fn is_at(host: &Host, steps: &[Step]) -> Option<u64> {
+fn is_at(host: &Host, steps: &[StorageStep]) -> Option<u64> {
     let step = host.volume().current_step();
     Some(step.is_some_and(|step| steps.contains(&step)).into())
 }

@@ -35,7 +35,7 @@ pub(super) type CommandResult = Result<bool, OperatorError>;
 #[derive(Debug)]
 pub(super) struct Recipe {
     remaining_nodes: VecDeque<u16>,
-    step: Step,
+    step: RecipeStep,
     loses_data: bool,
     /// Whether to run `can-stop` and `wait` per node, rather than only a cluster-wide `wait`.
     checks_each_node: bool,
@@ -44,7 +44,7 @@ pub(super) struct Recipe {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum RecipeStep {
     Start,
     CanStop {
         id: u16,
@@ -75,7 +75,7 @@ impl Recipe {
     pub(super) fn replacement(id: u16, deaths: usize, rng: &mut SmallRng) -> Self {
         Self {
             remaining_nodes: [id].into(),
-            step: Step::Start,
+            step: RecipeStep::Start,
             loses_data: true,
             checks_each_node: true,
             join_speed: *JOIN_SPEEDS.choose(rng).expect("the list is not empty"),
@@ -127,15 +127,19 @@ impl Recipe {
         }
 
         match (self.step, outcome) {
-            (Step::Start, _) if self.checks_each_node => return self.next_node(world, terminal),
-            (Step::Start, _) => self.wait(world, terminal, None),
-            (Step::Stop { id, until }, _) if world.leader() != Some(id) || world.now() >= until => {
+            (RecipeStep::Start, _) if self.checks_each_node => {
+                return self.next_node(world, terminal);
+            }
+            (RecipeStep::Start, _) => self.wait(world, terminal, None),
+            (RecipeStep::Stop { id, until }, _)
+                if world.leader() != Some(id) || world.now() >= until =>
+            {
                 return RecipeAction::Restart(id);
             }
-            (Step::Stop { .. }, _) | (_, None) => {}
+            (RecipeStep::Stop { .. }, _) | (_, None) => {}
             (_, Some(false)) => return RecipeAction::End,
-            (Step::CanStop { id }, Some(true)) => self.stop(world, id),
-            (Step::Wait { started }, Some(true)) => {
+            (RecipeStep::CanStop { id }, Some(true)) => self.stop(world, id),
+            (RecipeStep::Wait { started }, Some(true)) => {
                 self.check_ready(world, started);
                 return self.next_node(world, terminal);
             }
@@ -153,7 +157,7 @@ impl Recipe {
             return RecipeAction::End;
         };
         if self.checks_each_node {
-            self.step = Step::CanStop { id };
+            self.step = RecipeStep::CanStop { id };
             terminal.start(world, "can-stop", Some(id), async move |operator| {
                 // Don't mistake an unresponsive cluster for one that objects.
                 operator.overview(UNLIMITED).await?;
@@ -174,7 +178,7 @@ impl Recipe {
         if !world.host(id).is_paused() {
             world.node_mut(id).resign();
         }
-        self.step = Step::Stop {
+        self.step = RecipeStep::Stop {
             id,
             until: world.now() + RESIGN_TIMEOUT,
         };
@@ -223,7 +227,7 @@ impl Recipe {
         terminal: &mut Terminal<CommandResult>,
         started: Option<u16>,
     ) {
-        self.step = Step::Wait { started };
+        self.step = RecipeStep::Wait { started };
         let node = if self.checks_each_node { started } else { None };
         terminal.start(world, "wait", node, async move |operator| {
             operator

@@ -28,7 +28,7 @@ pub struct Shrunk {
 
 /// Progress while shrinking.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Progress {
+pub struct ShrinkProgress {
     /// Number of runs tried.
     pub tried: u64,
     /// Number of reductions kept.
@@ -43,14 +43,14 @@ pub fn shrink(
     case: &Case,
     report: &Report,
     run: impl FnMut(&Case) -> Report,
-    keep_going: impl FnMut(Progress) -> bool,
+    keep_going: impl FnMut(ShrinkProgress) -> bool,
 ) -> Shrunk {
     let mut shrinker = Shrinker {
         simulation,
         verdict_kind: report.verdict.kind(),
         smallest_case: case.clone(),
         report: report.clone(),
-        progress: Progress { tried: 0, kept: 0 },
+        progress: ShrinkProgress { tried: 0, kept: 0 },
         is_stopped: !report.has_failed(),
         run,
         keep_going,
@@ -75,7 +75,7 @@ pub fn shrink_simulation(
     simulation: &Simulation,
     case: &Case,
     report: &Report,
-    keep_going: impl FnMut(Progress) -> bool,
+    keep_going: impl FnMut(ShrinkProgress) -> bool,
 ) -> Shrunk {
     let is_flaky = || {
         let is_reported_as_flaky = matches!(
@@ -128,13 +128,13 @@ struct Shrinker<'a, R, G> {
     verdict_kind: VerdictKind,
     smallest_case: Case,
     report: Report,
-    progress: Progress,
+    progress: ShrinkProgress,
     is_stopped: bool,
     run: R,
     keep_going: G,
 }
 
-impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
+impl<R: FnMut(&Case) -> Report, G: FnMut(ShrinkProgress) -> bool> Shrinker<'_, R, G> {
     /// Tries every reduction once.
     ///
     /// Returns whether any reduction was kept.

@@ -194,14 +194,14 @@ pub struct Executed {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Progress {
+pub(super) struct ReplicaCursor {
     pub(super) replica: Replica,
     /// `None` before the first call, and after restoring a snapshot.
     last: Option<CallPosition>,
     has_other_log: bool,
 }
 
-impl Progress {
+impl ReplicaCursor {
     pub(super) fn new(replica: Replica) -> Self {
         Self {
             replica,
@@ -233,7 +233,7 @@ impl Executed {
     /// replica is the first.
     pub(super) fn record_call(
         &mut self,
-        progress: &mut Progress,
+        progress: &mut ReplicaCursor,
         call: &Call,
         done: &CallOutput,
         state: impl FnOnce() -> Result<State, String>,
@@ -325,7 +325,7 @@ impl Executed {
 
     pub(super) fn record_migration(
         &mut self,
-        progress: &Progress,
+        progress: &ReplicaCursor,
         context: &QueryContext,
         state: Result<Bytes, String>,
     ) {
@@ -358,7 +358,7 @@ impl Executed {
 
     pub(super) fn record_read(
         &mut self,
-        progress: &Progress,
+        progress: &ReplicaCursor,
         call: Call,
         done: CallOutput,
         uses_time: bool,

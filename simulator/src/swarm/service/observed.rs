@@ -21,7 +21,7 @@ use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
 use super::age::Age;
-use super::executed::{Finding, Log, Logs, Progress, State, lock};
+use super::executed::{Finding, Log, Logs, ReplicaCursor, State, lock};
 use super::plan::Plan;
 use crate::panics;
 use crate::probe::{Action, Call, CallOutput, CallResult, Probe, RecordedCall, RecordedCalls};
@@ -34,7 +34,7 @@ pub(crate) struct Observed {
     plan: Arc<Plan>,
     /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
     log: Option<Log>,
-    progress: Progress,
+    progress: ReplicaCursor,
     recorded_calls: RefCell<RecordedCalls>,
     is_damaged: bool,
     next_write_damages: Cell<bool>,
@@ -48,7 +48,7 @@ impl Observed {
 
     /// `node` is 0 for a twin, whose calls aren't recorded.
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
-        let progress = Progress::new(plan.replica(node, age));
+        let progress = ReplicaCursor::new(plan.replica(node, age));
         let machine = plan.build(age).machine();
         let log = if node > 0 {
             Some(logs.log_for_new_replica())

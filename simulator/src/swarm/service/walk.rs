@@ -196,7 +196,7 @@ impl Walk {
         lines
     }
 
-    fn repeat(&self, steps: &[Step]) -> Self {
+    fn repeat(&self, steps: &[WalkStep]) -> Self {
         Self::take(&self.plan, self.seed, |replica| {
             for step in steps {
                 replica.execute(step.clone());
@@ -244,7 +244,7 @@ fn judge(plan: &Plan, seed: u64, logs: &Logs, operations: &[Operation]) -> Verdi
 /// A step keeps its index and time when others are removed. Tokens, ids and deadlines derive from
 /// those, so later requests that mention them stay valid.
 #[derive(Clone)]
-struct Step {
+struct WalkStep {
     /// The index before this one is free for opening the sender's session.
     index: LogIndex,
     now: Instant,
@@ -268,7 +268,7 @@ enum StepKind {
 /// The record of a walk, which outlives a panic of the service.
 #[derive(Default)]
 struct Trace {
-    steps: Vec<Step>,
+    steps: Vec<WalkStep>,
     lines: Vec<Line>,
     operations: Vec<Operation>,
 }
@@ -315,17 +315,17 @@ impl<'a> Replica<'a> {
 
     fn append(&mut self, now: Instant, kind: StepKind) -> Option<Bytes> {
         let index = self.next_index();
-        self.execute(Step { index, now, kind })
+        self.execute(WalkStep { index, now, kind })
     }
 
     /// Executes `step` unless the walk has failed, and returns the reply to a request.
-    fn execute(&mut self, step: Step) -> Option<Bytes> {
+    fn execute(&mut self, step: WalkStep) -> Option<Bytes> {
         if self.logs.have_failed() {
             return None;
         }
         self.trace.steps.push(step.clone());
 
-        let Step { index, now, kind } = step;
+        let WalkStep { index, now, kind } = step;
         let context = self.context(index, now);
         match kind {
             StepKind::Request {

@@ -37,7 +37,7 @@ use crate::world::config::WorldConfig;
 use crate::world::datagram::Datagram;
 use crate::world::program::Program;
 use crate::world::storage::drive::DataCopy;
-use crate::world::storage::snapshot_store::{Job, Step};
+use crate::world::storage::snapshot_store::{Job, StorageStep};
 use crate::world::storage::volume::Volume;
 use crate::world::time::clock::{Clock, true_time_of_day, wall_time};
 use crate::world::time::event_queue::{EventQueue, ScheduledEvent, StorageCompletion};
@@ -886,7 +886,10 @@ impl Host {
                 Output::Apply(work) => {
                     drained.record_verdict(checkers.check_dispatch(process.node()));
                     let delay = match work {
-                        Work::Install(_) => self.volume.snapshot_store().take_delay(Step::Install),
+                        Work::Install(_) => self
+                            .volume
+                            .snapshot_store()
+                            .take_delay(StorageStep::Install),
                         _ => Duration::ZERO,
                     };
                     if let Some(work) =

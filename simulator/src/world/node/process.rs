@@ -34,7 +34,7 @@ use crate::world::storage::snapshot_store::{Job, SnapshotStore};
 
 /// The result of executing one stride of work.
 #[derive(Default)]
-struct Step {
+struct StrideResult {
     /// The unexecuted part of a bundle.
     remainder: Option<Work>,
     /// Whether the service executed a write or a non-local read, which takes service time.
@@ -541,7 +541,7 @@ impl Process {
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
-    ) -> Step {
+    ) -> StrideResult {
         if self.has_unflushed_replies
             && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_))
         {
@@ -575,7 +575,7 @@ impl Process {
             }
             work => return self.run_service(now, work, stride, checkers, drained),
         }
-        Step::default()
+        StrideResult::default()
     }
 
     fn take_snapshot(
@@ -617,7 +617,7 @@ impl Process {
         stride: Stride,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
-    ) -> Step {
+    ) -> StrideResult {
         let is_bundled = is_from_bundle(&work);
         self.applier.prefetch([&work]);
         self.slice = self.applier.slice(&work);
@@ -625,7 +625,7 @@ impl Process {
             result,
             has_executed_request,
         } = self.apply_and_check(now, &mut work, stride, checkers, drained);
-        let mut step = Step {
+        let mut step = StrideResult {
             remainder: None,
             has_executed_request,
         };

@@ -27,7 +27,7 @@ const WRITE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A kind of snapshot or WAL work that can be delayed on its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Step {
+pub enum StorageStep {
     /// Writing a snapshot.
     Take,
     /// Writing a checkpoint.
@@ -52,7 +52,7 @@ pub(crate) struct SnapshotStore {
     /// The first job is in progress.
     jobs: VecDeque<Job>,
     seal_delay: Duration,
-    delays: BTreeMap<Step, Duration>,
+    delays: BTreeMap<StorageStep, Duration>,
     delays_applied: u64,
 }
 
@@ -64,14 +64,14 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    fn step(&self) -> Option<Step> {
+    fn step(&self) -> Option<StorageStep> {
         Some(match self {
-            Self::Snapshot(..) | Self::Work(SnapshotStoreWork::Export) => Step::Take,
-            Self::Checkpoint(..) => Step::Checkpoint,
-            Self::Work(SnapshotStoreWork::Read { .. }) => Step::Read,
-            Self::Work(SnapshotStoreWork::Receive(_)) => Step::Receive,
-            Self::Work(SnapshotStoreWork::Seal) => Step::Seal,
-            Self::Work(SnapshotStoreWork::ReadWal { .. }) => Step::ReadWal,
+            Self::Snapshot(..) | Self::Work(SnapshotStoreWork::Export) => StorageStep::Take,
+            Self::Checkpoint(..) => StorageStep::Checkpoint,
+            Self::Work(SnapshotStoreWork::Read { .. }) => StorageStep::Read,
+            Self::Work(SnapshotStoreWork::Receive(_)) => StorageStep::Receive,
+            Self::Work(SnapshotStoreWork::Seal) => StorageStep::Seal,
+            Self::Work(SnapshotStoreWork::ReadWal { .. }) => StorageStep::ReadWal,
             Self::Work(_) => return None,
         })
     }
@@ -188,11 +188,11 @@ impl SnapshotStore {
         Some(duration + delay)
     }
 
-    pub(super) fn delay_next(&mut self, step: Step, delay: Duration) {
+    pub(super) fn delay_next(&mut self, step: StorageStep, delay: Duration) {
         self.delays.insert(step, delay);
     }
 
-    pub(crate) fn take_delay(&mut self, step: Step) -> Duration {
+    pub(crate) fn take_delay(&mut self, step: StorageStep) -> Duration {
         let Some(delay) = self.delays.remove(&step) else {
             return Duration::ZERO;
         };
@@ -255,7 +255,7 @@ impl SnapshotStore {
         self.seal_delay = delay;
     }
 
-    pub(super) fn current_step(&self) -> Option<Step> {
+    pub(super) fn current_step(&self) -> Option<StorageStep> {
         self.jobs.front()?.step()
     }
 

@@ -19,7 +19,7 @@ use super::data_dir::snapshot_path;
 use super::disk::{DiskConfig, DiskThread};
 use super::drive::{DamageLimit, DataCopy, Drive, NextStart, OpenFiles, Restoration, StoreDamage};
 use super::small_disk::Squeeze;
-use super::snapshot_store::{SnapshotStore, Step};
+use super::snapshot_store::{SnapshotStore, StorageStep};
 use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
 use crate::streams::stream;
@@ -166,7 +166,7 @@ impl Volume {
     }
 
     /// Delays the next `step`, even if it happens in a later process.
-    pub fn delay_next(&mut self, step: Step, delay: Duration) {
+    pub fn delay_next(&mut self, step: StorageStep, delay: Duration) {
         self.snapshot_store.delay_next(step, delay);
     }
 
@@ -385,7 +385,7 @@ impl Volume {
     }
 
     /// What the snapshot thread is working on.
-    pub(crate) fn current_step(&self) -> Option<Step> {
+    pub(crate) fn current_step(&self) -> Option<StorageStep> {
         self.snapshot_store.current_step()
     }
 

@@ -27,7 +27,7 @@ use simulator::streams::stream;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::phases::ErrorWatch;
 use simulator::swarm::{Options, Verdict};
-use simulator::world::{DiskConfig, Launch, Step};
+use simulator::world::{DiskConfig, Launch, StorageStep};
 use simulator::{Party, WorldConfig};
 
 use super::fragile::{Count, Flaw, Services};
@@ -43,7 +43,7 @@ const OPERATOR_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for the replicas to agree. A node waits 10 s between two repairs.
 const TIMEOUT: Duration = Duration::from_secs(35);
 /// The steps of a snapshot transfer during which a node may learn that it has diverged.
-const SLOW_STEPS: [Step; 3] = [Step::Read, Step::Seal, Step::Install];
+const SLOW_STEPS: [StorageStep; 3] = [StorageStep::Read, StorageStep::Seal, StorageStep::Install];
 
 /// Indexes of the builds. The first one is version 1, with or without a [`Flaw`].
 const NEXT_VERSION: usize = 1;
@@ -566,9 +566,9 @@ impl Phase<'_> {
 
         let other = id % self.options.nodes + 1;
         let (laggard, trigger, step) = match self.options.bug {
-            _ if self.world.chance(0.4) => (other, "snapshot_fetch", Step::Read),
+            _ if self.world.chance(0.4) => (other, "snapshot_fetch", StorageStep::Read),
             // The node holds its repair, so it must refuse the snapshot that it has asked for.
-            Bug::ChangedBuild => (id, "snapshot_chunk", Step::Seal),
+            Bug::ChangedBuild => (id, "snapshot_chunk", StorageStep::Seal),
             // The node's repair fetches a snapshot that is ahead of its WAL.
             _ => {
                 self.world.set_sync_time(id, 300 * MS);

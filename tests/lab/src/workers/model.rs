@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Applier, ApplierConfig, Committed, Job, Part, Route, SlowRead, Step, Work, poll_time,
+    Applier, ApplierConfig, Committed, Job, Part, Route, SchedulerAction, SlowRead, Work, poll_time,
 };
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Bytewise, Needs, Parallel, ParallelMachine};
@@ -227,12 +227,12 @@ impl Run {
                     .expect("the service does not panic");
             }
             (_, None) => match self.applier.step(send).expect("the service does not panic") {
-                Some(Step::Dispatch(job)) => self.dispatch(job.cost(), Task::Job(job)),
-                Some(Step::Read(read)) => {
+                Some(SchedulerAction::Dispatch(job)) => self.dispatch(job.cost(), Task::Job(job)),
+                Some(SchedulerAction::Read(read)) => {
                     self.dispatch(Timed::cost(&read.body()), Task::Read(read))
                 }
-                Some(Step::Executed(_, cost)) => self.now += cost,
-                Some(Step::Retired) => {}
+                Some(SchedulerAction::Executed(_, cost)) => self.now += cost,
+                Some(SchedulerAction::Retired) => {}
                 None => self.wait(),
             },
         }

@@ -8,7 +8,7 @@ use super::request::{Request, Role};
 use super::sender::{OperationRef, Response, Sender};
 use super::session::Sessions;
 use crate::message::Message;
-use crate::reassembly::Progress;
+use crate::reassembly::Assembly;
 use crate::wire::{self, Item, Items, ReplyStatus};
 use crate::{Address, Instant};
 
@@ -111,14 +111,14 @@ impl Receiver {
         }
 
         match cx.reassembler.assemble(now, from, header, payload) {
-            Ok(Progress::Complete(message, _)) => {
+            Ok(Assembly::Complete(message, _)) => {
                 let Message {
                     extensions, body, ..
                 } = message;
                 let response = response(&extensions, body.len());
                 self.handle_reply(id, &response, body, held, sender, sessions, cx);
             }
-            Ok(Progress::Duplicate) if sender.downloads().started_at(id).is_some() => {}
+            Ok(Assembly::Duplicate) if sender.downloads().started_at(id).is_some() => {}
             Ok(_) => sender.handle_partial_response(id, datagram),
             Err(reject) => cx.counters.rejected.count(&reject),
         }

@@ -59,7 +59,7 @@ type Serial = u64;
     clippy::large_enum_variant,
     reason = "the large variant is the usual one, and a box would allocate for it"
 )]
-pub(crate) enum Progress {
+pub(crate) enum Assembly {
     /// The message, and when its earliest packet arrived.
     Complete(Message, Instant),
     /// This was packet 0, and others are still missing.
@@ -120,8 +120,8 @@ impl Reassembler {
         }
 
         match self.assemble(now, from, header, payload)? {
-            Progress::Complete(message, _) => Ok(Some(message)),
-            Progress::Started | Progress::Partial | Progress::Duplicate => Ok(None),
+            Assembly::Complete(message, _) => Ok(Some(message)),
+            Assembly::Started | Assembly::Partial | Assembly::Duplicate => Ok(None),
         }
     }
 
@@ -238,7 +238,7 @@ impl Reassembler {
         from: Address,
         header: &Header,
         body: &[u8],
-    ) -> Result<Progress, Reject> {
+    ) -> Result<Assembly, Reject> {
         let fragment = Fragment { header, body };
         let key = Key::new(from, header);
         let serial = match self.by_key.get(&key) {
@@ -378,11 +378,11 @@ impl Reassembler {
 
     /// Stores `fragment` in a slot, subject to the size limits, and returns the message if that
     /// completes it.
-    fn add_fragment(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Progress, Reject> {
+    fn add_fragment(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Assembly, Reject> {
         let limit = self.limits.len_max(fragment.header);
         let Some(slot) = self.slots.get_mut(&serial) else {
             verify!(false, "every serial in by_key has a slot");
-            return Ok(Progress::Partial);
+            return Ok(Assembly::Partial);
         };
         if slot.is_too_long {
             return Err(Reject::RestOfTooLong);
@@ -393,7 +393,7 @@ impl Reassembler {
         slot.advance_first_unacked(fragment.header);
         if slot.contains(fragment) {
             self.counters.copies += 1;
-            return Ok(Progress::Duplicate);
+            return Ok(Assembly::Duplicate);
         }
 
         let len = slot.update_layout(fragment);
@@ -418,7 +418,7 @@ impl Reassembler {
 
         self.make_space(serial, old_charge, needed);
         let Some(slot) = self.slots.get_mut(&serial) else {
-            return Ok(Progress::Partial);
+            return Ok(Assembly::Partial);
         };
         slot.insert(fragment, limit);
         verify!(
@@ -432,9 +432,9 @@ impl Reassembler {
 
         let Some((head, body)) = complete else {
             return Ok(if fragment.header.first {
-                Progress::Started
+                Assembly::Started
             } else {
-                Progress::Partial
+                Assembly::Partial
             });
         };
         self.remove(serial);
@@ -450,7 +450,7 @@ impl Reassembler {
             rid,
             extensions,
         } = head;
-        Ok(Progress::Complete(
+        Ok(Assembly::Complete(
             Message {
                 kind,
                 policy,

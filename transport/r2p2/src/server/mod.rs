@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::message::{MessageHead, TooLong, write_packets};
-use crate::reassembly::{Progress, Reassembler, Reject};
+use crate::reassembly::{Assembly, Reassembler, Reject};
 use crate::wire::{Extensions, Feedback, Header, MessageType, Policy};
 use crate::{Address, DigestKey, Instant};
 
@@ -304,7 +304,7 @@ impl Server {
         }
 
         match self.reassembler.assemble(self.now, from, header, body) {
-            Ok(Progress::Complete(message, began)) => {
+            Ok(Assembly::Complete(message, began)) => {
                 // Clients send each packet to the group first, so a group packet completes even a
                 // request that was also unicast to us. Report such a request as unicast.
                 let has_unicast = self
@@ -323,10 +323,10 @@ impl Server {
                 header.extensions = message.extensions;
                 Some(self.deliver(via, from, began, header, message.body))
             }
-            Ok(Progress::Started | Progress::Duplicate) if header.wants_ack() => {
+            Ok(Assembly::Started | Assembly::Duplicate) if header.wants_ack() => {
                 self.handle_handshake(via, from, header)
             }
-            Ok(Progress::Started | Progress::Duplicate | Progress::Partial) => {
+            Ok(Assembly::Started | Assembly::Duplicate | Assembly::Partial) => {
                 if header.last
                     && let Some(session) = header.extensions.session
                     && session.client != 0

@@ -134,7 +134,7 @@ fn replay_and_save(
             .map_or(history.last(), |entries| *entries.end()),
     };
 
-    let mut progress = Progress {
+    let mut progress = ReplayProgress {
         bar: ProgressBar::new("replaying", last.saturating_sub(first)),
         first,
         stop: &reader.stop,
@@ -217,13 +217,13 @@ fn print_result(args: &Args, written: &WrittenBackup, revoked_later: &[u64]) {
     }
 }
 
-struct Progress<'a> {
+struct ReplayProgress<'a> {
     bar: ProgressBar,
     first: LogIndex,
     stop: &'a AtomicBool,
 }
 
-impl Observer for Progress<'_> {
+impl Observer for ReplayProgress<'_> {
     fn progress(&mut self, index: LogIndex) -> ControlFlow<()> {
         self.bar.set_position(index - self.first);
         if self.stop.load(Ordering::Relaxed) {

@@ -15,7 +15,7 @@ use self::measures::Measurements;
 use self::report::{Replies, Report};
 use crate::args::{FanOutArg, ModeArg};
 use crate::catalog::catalog;
-use crate::checked::{CheckedLoad, Clients, Plan, Progress, Record};
+use crate::checked::{CheckedLoad, Clients, Plan, Record, RoundProgress};
 use crate::cluster_files::ClusterFiles;
 use crate::local::{self, LocalCluster};
 use crate::output::{Failure, group_digits, pluralize, say, tell};
@@ -234,7 +234,7 @@ impl<'a> Run<'a> {
         let length = Duration::from_secs(args.seconds.into());
         let options = cluster.client_options();
         // Spread the budget of operations evenly over the run, with 5% available from the start.
-        let may_submit = move |progress: Progress| {
+        let may_submit = move |progress: RoundProgress| {
             let share = progress.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
             progress.submitted_total as f64 <= OPERATIONS_MAX * share
         };

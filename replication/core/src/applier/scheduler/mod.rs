@@ -90,7 +90,7 @@ pub struct Plan {
 
 /// The result of one scheduler step.
 #[derive(Debug)]
-pub enum Step {
+pub enum SchedulerAction {
     /// The caller must hand this job to a worker thread.
     Dispatch(Box<Job>),
     /// The caller must hand this read to a worker thread.
@@ -172,7 +172,7 @@ pub(super) enum NextAction {
     Retire,
     Run(Box<Job>),
     /// Pass this step on to the driver.
-    Return(Step),
+    Return(SchedulerAction),
 }
 
 impl Scheduler {
@@ -719,7 +719,7 @@ impl Scheduler {
         if applier.running_reads.will_skip(&slot.work) {
             slot.state = State::Read;
             slot.claim = Claim::default();
-            return NextAction::Return(Step::Executed(ticket, Duration::ZERO));
+            return NextAction::Return(SchedulerAction::Executed(ticket, Duration::ZERO));
         }
 
         let request = Request::from_work(&slot.work, self.me).expect("only requests start");
@@ -748,7 +748,7 @@ impl Scheduler {
             // index. Writes can go ahead however long it takes.
             slot.state = State::Read;
             slot.claim = Claim::default();
-            return NextAction::Return(Step::Executed(ticket, Duration::ZERO));
+            return NextAction::Return(SchedulerAction::Executed(ticket, Duration::ZERO));
         }
 
         let is_write = request.class == Class::Write;
@@ -792,7 +792,7 @@ impl Scheduler {
 
         if is_for_worker {
             applier.counters.requests_on_workers += 1;
-            NextAction::Return(Step::Dispatch(job))
+            NextAction::Return(SchedulerAction::Dispatch(job))
         } else {
             NextAction::Run(job)
         }

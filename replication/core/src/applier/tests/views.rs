@@ -305,7 +305,7 @@ impl Driven {
             .step(&mut |_, _| panic!("a read ran without a view"))
             .unwrap()
         {
-            if let Step::Read(read) = step {
+            if let SchedulerAction::Read(read) = step {
                 self.running.push_back(read);
             }
         }

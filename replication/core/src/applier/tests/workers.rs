@@ -129,9 +129,9 @@ impl Driven {
     fn run_until_blocked(&mut self) {
         while let Some(step) = self.applier.step(&mut collect(&mut self.answers)).unwrap() {
             match step {
-                Step::Dispatch(job) => self.jobs.push_back(job),
-                Step::Read(read) => self.read = Some(read),
-                Step::Executed(..) | Step::Retired => {}
+                SchedulerAction::Dispatch(job) => self.jobs.push_back(job),
+                SchedulerAction::Read(read) => self.read = Some(read),
+                SchedulerAction::Executed(..) | SchedulerAction::Retired => {}
             }
             assert_eq!(self.applier.check(), Ok(()));
         }

@@ -30,11 +30,11 @@ pub(crate) struct Scrubber {
 #[derive(Debug)]
 struct Pass {
     steps_started: u32,
-    next: Step,
+    next: ScrubTarget,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum ScrubTarget {
     Snapshot { info: SnapshotInfo, next_chunk: u64 },
     Tables,
     Wal,
@@ -63,12 +63,12 @@ impl Scrubber {
         self.next_step_at = None;
 
         let first_step = match newest {
-            Some(info) if info.is_checkpoint() => Step::Tables,
-            Some(info) => Step::Snapshot {
+            Some(info) if info.is_checkpoint() => ScrubTarget::Tables,
+            Some(info) => ScrubTarget::Snapshot {
                 info,
                 next_chunk: 0,
             },
-            None => Step::Wal,
+            None => ScrubTarget::Wal,
         };
         let pass = self.current_pass.get_or_insert(Pass {
             steps_started: 0,
@@ -76,27 +76,27 @@ impl Scrubber {
         });
         pass.steps_started += 1;
 
-        if let Step::Snapshot { info, next_chunk } = pass.next
+        if let ScrubTarget::Snapshot { info, next_chunk } = pass.next
             && (next_chunk >= info.chunks().max(1) || newest != Some(info))
         {
-            pass.next = Step::Wal;
+            pass.next = ScrubTarget::Wal;
         }
 
         let work = match &mut pass.next {
-            Step::Tables => SnapshotStoreWork::ScrubTables,
-            Step::Snapshot { info, next_chunk } => {
+            ScrubTarget::Tables => SnapshotStoreWork::ScrubTables,
+            ScrubTarget::Snapshot { info, next_chunk } => {
                 let first = *next_chunk;
                 *next_chunk += SCRUB_STEP_CHUNKS;
                 SnapshotStoreWork::Scrub { id: info.id, first }
             }
-            Step::Wal => SnapshotStoreWork::ScrubWal,
+            ScrubTarget::Wal => SnapshotStoreWork::ScrubWal,
         };
         out.snapshot_store(work);
     }
 
     pub(crate) fn handle_tables_step(&mut self, now: Instant, is_last: bool) {
         if is_last && let Some(pass) = &mut self.current_pass {
-            pass.next = Step::Wal;
+            pass.next = ScrubTarget::Wal;
         }
         self.finish_step(now);
     }

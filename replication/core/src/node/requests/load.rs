@@ -65,7 +65,7 @@ pub(crate) struct Load {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ExecutionCursors {
     /// Highest index to execute, committed or not.
     pub(crate) last: LogIndex,
     pub(crate) dispatched: LogIndex,
@@ -198,7 +198,7 @@ impl Load {
     pub(crate) fn observe(
         &mut self,
         now: Instant,
-        progress: Progress,
+        progress: ExecutionCursors,
         raft: &Consensus,
         counters: &Counters,
     ) -> bool {
@@ -245,7 +245,7 @@ impl Load {
 
     /// Publishes the waits of the current period, scores it for overload, and starts the next one.
     #[cold]
-    fn end_period(&mut self, now: Instant, progress: Progress, counts: Counts) {
+    fn end_period(&mut self, now: Instant, progress: ExecutionCursors, counts: Counts) {
         if progress.pending.is_none() || !self.is_recent(now) {
             self.history.clear();
         }
@@ -405,7 +405,7 @@ mod tests {
             let applied = if executes { period } else { 0 };
             counters.requests_received += 1000;
             count(period, &mut counters);
-            let progress = Progress {
+            let progress = ExecutionCursors {
                 last: applied,
                 dispatched: applied,
                 applied,
@@ -459,7 +459,7 @@ mod tests {
                 load.disk.waits.add(Duration::from_millis(millis));
             }
             load.record_socket_wait(Instant::ZERO, Duration::from_millis(socket), false);
-            let progress = Progress {
+            let progress = ExecutionCursors {
                 last: 0,
                 dispatched: 0,
                 applied: 0,
@@ -486,7 +486,7 @@ mod tests {
         let (parts, _) = Parts::leading(|_| {});
         let mut load = Load::new(START);
         let stalled_ms = |load: &mut Load, millis, last, applied, pending| {
-            let progress = Progress {
+            let progress = ExecutionCursors {
                 last,
                 dispatched: applied,
                 applied,

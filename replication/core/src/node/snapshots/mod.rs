@@ -63,7 +63,7 @@ pub(super) struct Snapshots {
     /// an earlier snapshot before it can help commit that index.
     requested_indexes: BTreeSet<LogIndex>,
     /// The running export. It reads all tables, which takes too long for checkpoints to wait.
-    export: Option<Progress>,
+    export: Option<SaveProgress>,
     catalog: Catalog,
     wal: WalTracker,
     pacer: Pacer,
@@ -85,7 +85,7 @@ struct ChunkRead {
 enum State {
     Idle,
     Saving {
-        progress: Progress,
+        progress: SaveProgress,
         covered: Growth,
     },
     Backoff {
@@ -96,7 +96,7 @@ enum State {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Progress {
+struct SaveProgress {
     index: LogIndex,
     bytes: u64,
 }
@@ -379,7 +379,7 @@ impl Snapshots {
         }
 
         self.state = State::Saving {
-            progress: Progress { index, bytes: 0 },
+            progress: SaveProgress { index, bytes: 0 },
             // The WAL keeps growing during the save, which covers only what it holds now.
             covered: self.wal.unsaved(),
         };
@@ -429,7 +429,7 @@ impl Snapshots {
         error: Option<StorageError>,
         out: &mut Outbox,
     ) {
-        let Some(Progress { index, .. }) = self.save_progress() else {
+        let Some(SaveProgress { index, .. }) = self.save_progress() else {
             return;
         };
         let Some(error) = error else {
@@ -498,7 +498,7 @@ impl Snapshots {
         }
     }
 
-    fn save_progress(&self) -> Option<Progress> {
+    fn save_progress(&self) -> Option<SaveProgress> {
         match self.state {
             State::Saving { progress, .. } => Some(progress),
             State::Idle | State::Backoff { .. } | State::Suspended => None,
@@ -520,7 +520,7 @@ impl Snapshots {
             .first()
             .is_some_and(|wanted| self.can_export(*wanted, execution));
         if is_wanted && self.export.is_none() && !self.catalog.is_full() {
-            self.export = Some(Progress {
+            self.export = Some(SaveProgress {
                 index: self.catalog.checkpoint_index(),
                 bytes: 0,
             });

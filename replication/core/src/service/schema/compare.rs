@@ -95,7 +95,7 @@ impl SchemaMismatch {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
     /// One per pair of corresponding types, starting with the roots. Persisted in table catalogs.
-    steps: Vec<Step>,
+    steps: Vec<ShapeMapping>,
     #[serde(skip)]
     added: Option<String>,
     #[serde(skip)]
@@ -111,13 +111,13 @@ pub(crate) struct Mapping {
 
 /// Relates a shape in the new schema to its old counterpart.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Step {
+struct ShapeMapping {
     /// Whether there is a new field or variant here or in a nested type.
     differs: bool,
     parts: Vec<Part>,
 }
 
-impl Step {
+impl ShapeMapping {
     fn new(parts: Vec<Part>) -> Self {
         Self {
             differs: parts.iter().any(|part| part.step.is_none()),
@@ -161,9 +161,9 @@ pub(crate) enum NewVariants {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor<'a> {
-    steps: &'a [Step],
+    steps: &'a [ShapeMapping],
     /// `None` if the schemas are equal from here down.
-    step: Option<&'a Step>,
+    step: Option<&'a ShapeMapping>,
     new_variants: NewVariants,
 }
 
@@ -233,7 +233,7 @@ impl Mapping {
                 })
             };
             let parts = compose_parts(self.parts_of(first), next.parts_of(second), intern_pair);
-            steps.push(Step::new(parts));
+            steps.push(ShapeMapping::new(parts));
         }
 
         propagate_differences(&mut steps);
@@ -408,7 +408,7 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
         if parts_seen > PARTS_MAX {
             return Err(SchemaMismatch::TooLarge);
         }
-        walk.mapping.steps.push(Step::new(parts));
+        walk.mapping.steps.push(ShapeMapping::new(parts));
     }
 
     let mut mapping = walk.mapping;
@@ -418,7 +418,7 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
     Ok(mapping)
 }
 
-fn propagate_differences(steps: &mut [Step]) {
+fn propagate_differences(steps: &mut [ShapeMapping]) {
     let mut parents = vec![Vec::new(); steps.len()];
     for (parent, step) in steps.iter().enumerate() {
         for child in step.parts.iter().filter_map(|part| part.step) {

@@ -27,7 +27,7 @@ use r2p2_udp::datapath::ReceiveBatch;
 
 use destinations::Destinations;
 use execution::{
-    Execution, ExecutionSetup, Job, Movable, OnPanic, Progress, Threaded, default_workers,
+    ApplyProgress, Execution, ExecutionSetup, Job, Movable, OnPanic, Threaded, default_workers,
 };
 use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
@@ -541,7 +541,7 @@ impl Group {
         let Some(progress) = self.execution.take_progress() else {
             return false;
         };
-        let Progress {
+        let ApplyProgress {
             applied,
             at,
             apply_report,

@@ -65,7 +65,7 @@ pub(super) struct Run<'a> {
 }
 
 /// The state of a step that is being waited for.
-enum Step {
+enum Completion {
     /// Has the completed fraction, and what is still missing.
     Running(f64, String),
     Done,
@@ -129,7 +129,7 @@ impl<'a> Run<'a> {
         };
         let batches = self.dataset.batches();
         let outcome = self.write_in_bulk(operation, batches, |_, written| {
-            Step::Running(written as f64 / batches as f64, "writing rows".to_owned())
+            Completion::Running(written as f64 / batches as f64, "writing rows".to_owned())
         })?;
         let time = self.clock.now().since(start);
         let rate = self.dataset.rows() as f64 / time.as_secs_f64();
@@ -222,7 +222,7 @@ impl<'a> Run<'a> {
             }
             // Merges start when about half of the rows have been overwritten.
             let share = 2.0 * written as f64 / batches as f64;
-            Step::unless(merging == old.len(), share, "creating garbage")
+            Completion::unless(merging == old.len(), share, "creating garbage")
         })?;
         self.report.failed("failed bulk writes", &outcome);
         if !old.iter().all(TableFiles::is_oldest_merged) {
@@ -242,7 +242,7 @@ impl<'a> Run<'a> {
             let left = left();
             let is_late = limit.is_some_and(|limit| clock.now().since(start) >= limit);
             let share = 1.0 - left as f64 / total as f64;
-            Ok(Step::unless(left == 0 || is_late, share, "merging"))
+            Ok(Completion::unless(left == 0 || is_late, share, "merging"))
         })?;
         let note = format!(
             "to merge {} of the last {} of old files",
@@ -286,7 +286,7 @@ impl<'a> Run<'a> {
         let mut backup = self.testbed.start_backup()?;
         self.until(|_| {
             let share = backup.bytes_written() as f64 / expected;
-            Ok(Step::unless(backup.poll()?, share, "copying"))
+            Ok(Completion::unless(backup.poll()?, share, "copying"))
         })?;
         self.transfer(self.clock.now().since(start), backup.bytes_written());
         self.report.outcome(&load.finish()?);
@@ -340,7 +340,9 @@ impl<'a> Run<'a> {
         self.until(|testbed| {
             let share = disk_usage(&testbed.directory(id)) as f64 / expected;
             let unready = testbed.unready();
-            Ok(unready.map_or(Step::Done, |reason| Step::Running(share, reason)))
+            Ok(unready.map_or(Completion::Done, |reason| {
+                Completion::Running(share, reason)
+            }))
         })?;
         let time = self.clock.now().since(start);
         let io = self.testbed.disk_counters().remove(&id);
@@ -398,7 +400,7 @@ impl<'a> Run<'a> {
         &mut self,
         operation: Operation,
         requests: u64,
-        mut poll: impl FnMut(&Testbed, u64) -> Step,
+        mut poll: impl FnMut(&Testbed, u64) -> Completion,
     ) -> Result<Outcome, Failure> {
         let round_rows = self.dataset.rows_in(BULK_ROUND_BYTES);
         let round_requests = round_rows.div_ceil(self.dataset.batch_rows());
@@ -423,7 +425,7 @@ impl<'a> Run<'a> {
                 let is_level = applied.is_some_and(|range| Some(*range.start()) >= target);
                 Ok(poll(testbed, end).or_done(is_level))
             })?;
-            if matches!(poll(&self.testbed, end), Step::Done) {
+            if matches!(poll(&self.testbed, end), Completion::Done) {
                 return Ok(outcome);
             }
             first = end;
@@ -474,14 +476,14 @@ impl<'a> Run<'a> {
             }
             let elapsed = clock.now().since(start);
             let share = elapsed.div_duration_f64(duration);
-            Ok(Step::unless(elapsed >= duration, share, what))
+            Ok(Completion::unless(elapsed >= duration, share, what))
         })
     }
 
     fn until_ready(&mut self) -> Result<(), Failure> {
         self.until(|testbed| {
             let unready = testbed.unready();
-            Ok(unready.map_or(Step::Done, |reason| Step::Running(1.0, reason)))
+            Ok(unready.map_or(Completion::Done, |reason| Completion::Running(1.0, reason)))
         })
     }
 
@@ -497,13 +499,13 @@ impl<'a> Run<'a> {
                 }
             }
             let is_quiet = clock.now().since(changed_at) >= QUIET;
-            Ok(Step::unless(is_quiet, 1.0, "compacting"))
+            Ok(Completion::unless(is_quiet, 1.0, "compacting"))
         })
     }
 
     fn until(
         &mut self,
-        poll: impl FnMut(&Testbed) -> Result<Step, Failure>,
+        poll: impl FnMut(&Testbed) -> Result<Completion, Failure>,
     ) -> Result<(), Failure> {
         self.until_within(self.step_timeout(), POLL_INTERVAL, poll)
     }
@@ -517,14 +519,14 @@ impl<'a> Run<'a> {
         &mut self,
         timeout: Duration,
         interval: Duration,
-        mut poll: impl FnMut(&Testbed) -> Result<Step, Failure>,
+        mut poll: impl FnMut(&Testbed) -> Result<Completion, Failure>,
     ) -> Result<(), Failure> {
         let phase = self.report.phase();
         let deadline = self.clock.now() + timeout;
         loop {
             // A dead node comes first, because it would explain any other failure.
             self.testbed.watch(&format!("in the {phase} phase"))?;
-            let Step::Running(share, missing) = poll(&self.testbed)? else {
+            let Completion::Running(share, missing) = poll(&self.testbed)? else {
                 return Ok(());
             };
             if self.clock.now() > deadline {
@@ -538,7 +540,7 @@ impl<'a> Run<'a> {
     }
 }
 
-impl Step {
+impl Completion {
     fn unless(is_done: bool, share: f64, missing: &str) -> Self {
         if is_done {
             Self::Done

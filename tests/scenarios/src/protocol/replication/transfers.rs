@@ -8,7 +8,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore};
 use lab::Scenario;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
-use simulator::world::Step;
+use simulator::world::StorageStep;
 use simulator::{NetworkConfig, Party};
 
 use super::flow_control::{cluster, load, miss_a_snapshot, write};
@@ -57,7 +57,7 @@ impl Transfer {
         });
     }
 
-    fn delay(&mut self, id: u16, step: Step, delay: Duration) {
+    fn delay(&mut self, id: u16, step: StorageStep, delay: Duration) {
         self.s.host_mut(id).volume_mut().delay_next(step, delay);
     }
 
@@ -93,13 +93,13 @@ impl Transfer {
 /// Makes a node wait for its disk once per block.
 struct SlowDisk {
     id: u16,
-    step: Step,
+    step: StorageStep,
     block_time: Duration,
     blocks: u64,
 }
 
 impl SlowDisk {
-    fn new(id: u16, step: Step, block_time: Duration) -> Self {
+    fn new(id: u16, step: StorageStep, block_time: Duration) -> Self {
         Self {
             id,
             step,
@@ -125,7 +125,7 @@ impl SlowDisk {
 fn a_transfer_runs_at_the_speed_of_the_sources_disk() {
     for block_time in [BLOCK_TIME, 10 * BLOCK_TIME] {
         let mut t = Transfer::begin(12);
-        let mut disk = SlowDisk::new(t.source, Step::Read, block_time);
+        let mut disk = SlowDisk::new(t.source, StorageStep::Read, block_time);
         let begun = t.s.now();
         while !t.is_installed() && t.s.now().since(begun) < 5 * SECOND {
             disk.run_briefly(&mut t.s);
@@ -142,7 +142,7 @@ fn a_transfer_runs_at_the_speed_of_the_sources_disk() {
 fn a_source_whose_disk_stalls_is_neither_left_nor_asked_to_read_twice() {
     let mut t = Transfer::begin(4);
     t.until_received(100);
-    t.delay(t.source, Step::Read, 3 * SECOND);
+    t.delay(t.source, StorageStep::Read, 3 * SECOND);
     t.finish_within(3 * SECOND + 50 * MS);
 
     t.assert_undisturbed();
@@ -170,9 +170,9 @@ fn waiting_for_a_cpu_at_either_end_is_not_loss() {
 /// the receiver. Meanwhile, clients write and all members take newer snapshots.
 #[test]
 fn a_receiver_whose_disk_needs_40_seconds_keeps_its_transfer() {
-    for step in [Step::Receive, Step::Seal] {
+    for step in [StorageStep::Receive, StorageStep::Seal] {
         // More than the receiver buffers, so it needs the source again after the write.
-        let mut t = Transfer::begin(if step == Step::Receive { 9 } else { 1 });
+        let mut t = Transfer::begin(if step == StorageStep::Receive { 9 } else { 1 });
         t.delay(t.receiver, step, 40 * SECOND);
         for _ in 0..2 {
             t.s.run_for(19 * SECOND);
@@ -197,7 +197,7 @@ fn a_source_that_delivers_nothing_is_abandoned() {
         if is_dead {
             t.s.node_mut(t.source).kill();
         } else {
-            t.delay(t.source, Step::Read, 3600 * SECOND);
+            t.delay(t.source, StorageStep::Read, 3600 * SECOND);
         }
 
         t.finish_within(limit);
@@ -216,7 +216,7 @@ fn a_source_that_speeds_up_does_not_flood_a_narrow_link() {
         ..NetworkConfig::default()
     });
     for _ in 0..200 {
-        t.delay(t.source, Step::Read, 10 * MS);
+        t.delay(t.source, StorageStep::Read, 10 * MS);
         t.s.run_for(10 * MS);
     }
 
@@ -255,7 +255,7 @@ fn a_backup_runs_at_the_speed_of_the_slower_disk() {
             s.run_for(200 * US);
         }
 
-        let mut disk = SlowDisk::new(source, Step::Read, block_time);
+        let mut disk = SlowDisk::new(source, StorageStep::Read, block_time);
         let begun = s.now();
         let copied = loop {
             if let Some(copied) = terminal.poll(&mut s) {

@@ -56,7 +56,7 @@ struct TimedPull {
 
 /// The state of a download when its request's timer fires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Progress {
+pub(super) enum DownloadState {
     /// Packets are arriving or waiting for window space. Check again after this long.
     Moving(Duration),
     /// `lost` packets of the last `pass` timed out, so a new pass starts. Check again after `wait`.
@@ -228,9 +228,9 @@ impl Downloads {
         id: RequestId,
         wait: Duration,
         reassembler: &mut Reassembler,
-    ) -> Progress {
+    ) -> DownloadState {
         let Some(download) = self.by_request.get_mut(&id) else {
-            return Progress::Ended;
+            return DownloadState::Ended;
         };
         // A long reply on a slow link can take longer than the reassembler keeps a partial message.
         reassembler.renew(now, download.from, &download.header);
@@ -242,12 +242,12 @@ impl Downloads {
             .map(|mut missing| missing.next().is_some());
         match has_unpulled {
             // The download is only waiting for window space.
-            Some(true) if download.packets_in_flight == 0 => Progress::Moving(wait),
-            Some(_) if idle < wait => Progress::Moving(wait - idle),
+            Some(true) if download.packets_in_flight == 0 => DownloadState::Moving(wait),
+            Some(_) if idle < wait => DownloadState::Moving(wait - idle),
             Some(_) if download.stalled_passes < STALLED_PASSES_MAX => {
                 let lost = download.count_lost(reassembler);
                 self.packets_in_flight -= download.packets_in_flight;
-                Progress::Stalled {
+                DownloadState::Stalled {
                     pass: download.restart(),
                     lost,
                     wait: wait * 2,
@@ -257,7 +257,7 @@ impl Downloads {
             // Retransmitting the request gets a new one.
             _ => {
                 self.remove(id);
-                Progress::Ended
+                DownloadState::Ended
             }
         }
     }

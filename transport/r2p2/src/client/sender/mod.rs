@@ -25,7 +25,7 @@ use crate::wire::{
 use crate::{Address, Instant};
 
 use bundles::Bundles;
-use downloads::{Downloads, Progress};
+use downloads::{DownloadState, Downloads};
 use repair::Repair;
 pub(crate) use requests::OperationRef;
 use requests::{Requests, SendOrder};
@@ -529,11 +529,11 @@ impl Sender {
             .downloads
             .check_progress(now, id, timeout, &mut cx.reassembler)
         {
-            Progress::Moving(wait) => {
+            DownloadState::Moving(wait) => {
                 self.wake_after(now, id, wait.min(cx.config.retransmit_max), sessions, cx);
                 return;
             }
-            Progress::Stalled { pass, lost, wait } => {
+            DownloadState::Stalled { pass, lost, wait } => {
                 cx.counters.pulls_retransmitted += 1;
                 if let Some(claim) = request.claim() {
                     self.congestion.on_packets_lost(now, claim, pass, lost);
@@ -541,7 +541,7 @@ impl Sender {
                 self.wake_after(now, id, wait.min(cx.config.retransmit_max), sessions, cx);
                 return;
             }
-            Progress::Ended => {}
+            DownloadState::Ended => {}
         }
 
         // This timer ends a wait that we chose, so it must not count as a timeout or shrink the

@@ -11,7 +11,7 @@ use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
 use super::{
-    Backlog, ExecutionSetup, Job, OnPanic, Progress, Report, execute_first, save_snapshot,
+    ApplyProgress, Backlog, ExecutionSetup, Job, OnPanic, Report, execute_first, save_snapshot,
     split_first_bundle,
 };
 use crate::metrics::telemetry::Recorder;
@@ -37,7 +37,7 @@ const SLOW_ENTRY: Duration = Duration::from_millis(30);
 
 pub(super) struct Inline {
     applier: ApplierSlot,
-    progress: Option<Progress>,
+    progress: Option<ApplyProgress>,
     snapshot_store: SnapshotStoreHandle,
     local: LocalReplica,
     clock: Clock,
@@ -205,9 +205,9 @@ impl Inline {
                 }
                 &Work::Install(info) => {
                     jobs.pop_front();
-                    self.progress = Some(Progress {
+                    self.progress = Some(ApplyProgress {
                         halt: None,
-                        ..Progress::take_from(applier, now)
+                        ..ApplyProgress::take_from(applier, now)
                     });
                     let placeholder = ApplierSlot::Restoring(crossbeam_channel::never());
                     if let ApplierSlot::Ready(applier) =
@@ -244,7 +244,7 @@ impl Inline {
         self.paused_at = has_work_left.then_some(now);
         if let ApplierSlot::Ready(applier) = &mut self.applier {
             applier.flush(&mut |to, packet| replies.push(REQUESTS, to, packet));
-            let mut progress = Progress::take_from(applier, now);
+            let mut progress = ApplyProgress::take_from(applier, now);
             if let Some(earlier) = self.progress.take() {
                 progress.merge_earlier(earlier);
             }
@@ -267,7 +267,7 @@ impl Inline {
         self.recorder.record_replies_sent(now);
     }
 
-    pub(super) fn take_progress(&mut self) -> Option<Progress> {
+    pub(super) fn take_progress(&mut self) -> Option<ApplyProgress> {
         self.progress.take()
     }
 

@@ -191,7 +191,7 @@ pub(super) trait Execution: Send {
         false
     }
 
-    fn take_progress(&mut self) -> Option<Progress>;
+    fn take_progress(&mut self) -> Option<ApplyProgress>;
 
     /// Whether [`Execution::advance`] would make progress now.
     fn has_work(&self) -> bool;
@@ -217,14 +217,14 @@ pub(super) trait Execution: Send {
 }
 
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct ApplyProgress {
     /// Every entry up to here has been executed and answered, except that a read on a frozen state
     /// may still be running.
     pub(super) applied: LogIndex,
     /// When the replies were sent.
     pub(super) at: Instant,
     pub(super) apply_report: ApplyReport,
-    /// Direct reads executed since the previous `Progress`.
+    /// Direct reads executed since the previous `ApplyProgress`.
     pub(super) reads: Option<ExecutedReads>,
     /// The newest state hash, unless already reported.
     pub(super) digest: Option<StateDigest>,
@@ -232,7 +232,7 @@ pub(super) struct Progress {
     pub(super) halt: Option<Halt>,
 }
 
-impl Progress {
+impl ApplyProgress {
     fn take_from(applier: &mut Applier, at: Instant) -> Self {
         let applied = applier.applied();
         let apply_report = applier.apply_report();

@@ -17,7 +17,7 @@ use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use super::inline::Inline;
-use super::{Backlog, Execution, ExecutionSetup, Job, Progress, Report};
+use super::{ApplyProgress, Backlog, Execution, ExecutionSetup, Job, Report};
 use crate::node::RunError;
 
 const CPU_WAIT_INTERVAL: Duration = Duration::from_millis(100);
@@ -220,7 +220,7 @@ impl Execution for Movable {
         std::mem::take(&mut self.has_blocked)
     }
 
-    fn take_progress(&mut self) -> Option<Progress> {
+    fn take_progress(&mut self) -> Option<ApplyProgress> {
         match &mut self.place {
             Place::Here(inline) => inline.take_progress(),
             Place::Away(_) => None,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use hovercraft_core::applier::{Applier, Job, Plan, SlowRead, Step, Ticket, poll_time};
+use hovercraft_core::applier::{Applier, Job, Plan, SchedulerAction, SlowRead, Ticket, poll_time};
 use hovercraft_core::id::NodeId;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::{Clock, TransmitBatch};
@@ -129,9 +129,9 @@ impl Workers {
     ) -> Result<bool, RunError> {
         let slow_reads_before = slow_read_count(applier);
         match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
-            Ok(Some(Step::Dispatch(job))) => self.dispatch(Request::Job(job)),
-            Ok(Some(Step::Read(read))) => self.dispatch_read(read),
-            Ok(Some(Step::Executed(ticket, _))) => {
+            Ok(Some(SchedulerAction::Dispatch(job))) => self.dispatch(Request::Job(job)),
+            Ok(Some(SchedulerAction::Read(read))) => self.dispatch_read(read),
+            Ok(Some(SchedulerAction::Executed(ticket, _))) => {
                 let mut stage_times = self.stage_times.remove(&ticket);
                 exclude_slow_reads(&mut stage_times, applier, slow_reads_before);
                 if stage_times.is_some() {
@@ -140,7 +140,7 @@ impl Workers {
                     recorder.record_executed(now, stage_times);
                 }
             }
-            Ok(Some(Step::Retired)) => {}
+            Ok(Some(SchedulerAction::Retired)) => {}
             Ok(None) => return Ok(self.collect(applier, replies, recorder)),
             Err(panic) => {
                 self.stage_times.clear();

@@ -27,7 +27,7 @@ use r2p2_seal::Secret;
 use r2p2_udp::Clock;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
-use super::hello::{Handshake, Hello, Step};
+use super::hello::{Handshake, HandshakeStep, Hello};
 
 /// Two per member, plus room for peers that haven't identified themselves.
 const CONNECTIONS_MAX: usize = 4 * MEMBERS_MAX;
@@ -549,15 +549,17 @@ impl Connection {
                     .handshake
                     .receive(&bytes[..len], secrets, self.address, is_dialer)
                 {
-                    Step::Send(reply) => reply,
-                    Step::Identified(peer, reply) if peer.group == hello.group => {
+                    HandshakeStep::Send(reply) => reply,
+                    HandshakeStep::Identified(peer, reply) if peer.group == hello.group => {
                         self.peer = Some(PeerProcess {
                             member: peer.member,
                             boot_id: peer.boot_id,
                         });
                         reply
                     }
-                    Step::Identified(..) | Step::Invalid => return Status::Invalid,
+                    HandshakeStep::Identified(..) | HandshakeStep::Invalid => {
+                        return Status::Invalid;
+                    }
                 };
             if !send(&mut self.stream, &reply) {
                 return Status::Broken;

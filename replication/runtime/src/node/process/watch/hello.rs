@@ -23,7 +23,7 @@ pub(super) struct Handshake {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum HandshakeStep {
     /// The handshake is incomplete. Send these bytes, if any.
     Send(Vec<u8>),
     /// The peer has identified itself. Send these bytes, if any.
@@ -50,7 +50,7 @@ impl Handshake {
         secrets: &[Secret],
         dialed: Address,
         is_dialer: bool,
-    ) -> Step {
+    ) -> HandshakeStep {
         self.received.extend_from_slice(bytes);
         let (hello_len, tag_len) = if secrets.is_empty() {
             (HELLO_LEN, 0)
@@ -58,13 +58,13 @@ impl Handshake {
             (HELLO_LEN + NONCE_LEN, TAG_LEN)
         };
         if self.received.len() > hello_len + tag_len {
-            return Step::Invalid;
+            return HandshakeStep::Invalid;
         }
         let Some((peer_greeting, peer_tag)) = self.received.split_at_checked(hello_len) else {
-            return Step::Send(Vec::new());
+            return HandshakeStep::Send(Vec::new());
         };
         let Some(hello) = peer_greeting.first_chunk().and_then(Hello::parse) else {
-            return Step::Invalid;
+            return HandshakeStep::Invalid;
         };
 
         let dialed = dialed.to_string();
@@ -79,7 +79,7 @@ impl Handshake {
         };
         self.has_sent_tag = true;
         if peer_tag.len() < tag_len {
-            return Step::Send(own_tag);
+            return HandshakeStep::Send(own_tag);
         }
 
         let is_member = secrets.iter().any(|secret| {
@@ -87,9 +87,9 @@ impl Handshake {
             is_equal(&expected, peer_tag)
         });
         if secrets.is_empty() || is_member {
-            Step::Identified(hello, own_tag)
+            HandshakeStep::Identified(hello, own_tag)
         } else {
-            Step::Invalid
+            HandshakeStep::Invalid
         }
     }
 }
@@ -146,10 +146,10 @@ mod tests {
     }
 
     /// The acceptor rejects the proof, so the dialer never gets a reply.
-    const REFUSED: [Step; 2] = [Step::Send(Vec::new()), Step::Invalid];
+    const REFUSED: [HandshakeStep; 2] = [HandshakeStep::Send(Vec::new()), HandshakeStep::Invalid];
 
     /// Runs both sides of a handshake, given the address that each one sees.
-    fn meet(secrets: [&[Secret]; 2], seen: [Address; 2]) -> [Step; 2] {
+    fn meet(secrets: [&[Secret]; 2], seen: [Address; 2]) -> [HandshakeStep; 2] {
         let mut sides = [Handshake::default(), Handshake::default()];
         let mut waiting = [0, 1].map(|side: usize| {
             sides[side]
@@ -157,7 +157,7 @@ mod tests {
                 .to_vec()
         });
 
-        let mut last = [Step::Invalid, Step::Invalid];
+        let mut last = [HandshakeStep::Invalid, HandshakeStep::Invalid];
         for _ in 0..3 {
             for side in 0..2 {
                 let bytes = std::mem::take(&mut waiting[1 - side]);
@@ -165,7 +165,9 @@ mod tests {
                     continue;
                 }
                 last[side] = sides[side].receive(&bytes, secrets[side], seen[side], side == 0);
-                if let Step::Send(reply) | Step::Identified(_, reply) = &mut last[side] {
+                if let HandshakeStep::Send(reply) | HandshakeStep::Identified(_, reply) =
+                    &mut last[side]
+                {
                     waiting[side].append(reply);
                 }
             }
@@ -178,8 +180,8 @@ mod tests {
         let old = Secret::new([1; 32]);
         let new = Secret::new([2; 32]);
         let met = [
-            Step::Identified(hello(2), Vec::new()),
-            Step::Identified(hello(1), Vec::new()),
+            HandshakeStep::Identified(hello(2), Vec::new()),
+            HandshakeStep::Identified(hello(1), Vec::new()),
         ];
         assert_eq!(meet([&[], &[]], [at(9); 2]), met, "without a key");
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use super::progress::Progress;
+use super::progress::FollowerProgress;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
@@ -20,7 +20,7 @@ pub(crate) struct Followers {
     elected: Instant,
     /// When a follower was last added, or else the election time.
     last_added_at: Instant,
-    all: Vec<Progress>,
+    all: Vec<FollowerProgress>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,7 @@ impl Followers {
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, members: &[MemberId]) -> Self {
         let all = members
             .iter()
-            .map(|member| Progress::new(*member, &config.timing))
+            .map(|member| FollowerProgress::new(*member, &config.timing))
             .collect();
         Self {
             config: Arc::clone(config),
@@ -48,7 +48,8 @@ impl Followers {
             .retain(|follower| members.contains(&follower.member()));
         for member in members {
             if self.get(*member).is_none() {
-                self.all.push(Progress::new(*member, &self.config.timing));
+                self.all
+                    .push(FollowerProgress::new(*member, &self.config.timing));
                 self.last_added_at = now;
             }
         }
@@ -58,19 +59,19 @@ impl Followers {
         self.elected
     }
 
-    pub(crate) fn get(&self, member: MemberId) -> Option<&Progress> {
+    pub(crate) fn get(&self, member: MemberId) -> Option<&FollowerProgress> {
         self.iter().find(|follower| follower.member() == member)
     }
 
-    pub(super) fn get_mut(&mut self, member: MemberId) -> Option<&mut Progress> {
+    pub(super) fn get_mut(&mut self, member: MemberId) -> Option<&mut FollowerProgress> {
         self.iter_mut().find(|follower| follower.member() == member)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Progress> + Clone {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &FollowerProgress> + Clone {
         self.all.iter()
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Progress> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut FollowerProgress> {
         self.all.iter_mut()
     }
 
@@ -116,8 +117,9 @@ impl Followers {
         timeout: Duration,
         raft: &Consensus,
     ) -> bool {
-        let is_heard =
-            |follower: &Progress| now.since(follower.heard().unwrap_or(self.elected)) <= timeout;
+        let is_heard = |follower: &FollowerProgress| {
+            now.since(follower.heard().unwrap_or(self.elected)) <= timeout
+        };
         raft.membership()
             .is_quorum(|id| id == self.config.me || self.get(id).is_some_and(is_heard))
     }
@@ -127,7 +129,7 @@ impl Followers {
     pub(crate) fn may_be_running(&self, now: Instant, member: MemberId) -> bool {
         let last_heard_at = self
             .get(member)
-            .and_then(Progress::heard)
+            .and_then(FollowerProgress::heard)
             .unwrap_or(self.last_added_at);
         now.since(last_heard_at) <= self.config.timing.election_min()
     }
@@ -247,7 +249,7 @@ impl Followers {
     pub(crate) fn retained_after(&self, now: Instant) -> Option<LogIndex> {
         self.iter()
             .filter(|follower| follower.was_heard_within(now, self.config.timing.election_min()))
-            .filter_map(Progress::retained_after)
+            .filter_map(FollowerProgress::retained_after)
             .min()
     }
 
@@ -265,7 +267,7 @@ impl Followers {
             .min()
     }
 
-    fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
+    fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &FollowerProgress> + Clone {
         self.iter()
             .filter(move |follower| follower.is_keeping_up(now, self.config.timing.fresh))
     }
@@ -274,7 +276,7 @@ impl Followers {
         &self,
         now: Instant,
         raft: &Consensus,
-    ) -> impl Iterator<Item = &Progress> {
+    ) -> impl Iterator<Item = &FollowerProgress> {
         self.keeping_up(now)
             .filter(|follower| raft.membership().can_lead(follower.member()))
     }

@@ -6,7 +6,7 @@
 use r2p2::Instant;
 
 use super::followers::Followers;
-use super::progress::Progress;
+use super::progress::FollowerProgress;
 use crate::config::{NodeConfig, Timing};
 use crate::id::{LogIndex, MemberId};
 use crate::message::{Heartbeat, Message};
@@ -51,7 +51,7 @@ impl Heartbeats {
         let is_heard = |id| {
             followers
                 .get(id)
-                .and_then(Progress::heard)
+                .and_then(FollowerProgress::heard)
                 .is_some_and(|at| at > self.quorum_heard_at)
         };
         let has_acknowledged = |id| id == me || is_heard(id);
@@ -135,7 +135,7 @@ impl Heartbeats {
         }
 
         // After a lost Append, only unanswered heartbeats reveal a multicast failure.
-        let is_prompt = |follower: &Progress| {
+        let is_prompt = |follower: &FollowerProgress| {
             follower.reach().has_answered_last_heartbeat() && !follower.timer().has_retransmitted()
         };
         let are_all_prompt = followers

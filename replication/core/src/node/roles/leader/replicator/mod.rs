@@ -29,7 +29,7 @@ use r2p2::Instant;
 use self::appends::{EntryRange, entries_budget, is_body_always_retransmitted};
 use self::commit_notices::CommitNotices;
 use self::heartbeats::Heartbeats;
-use self::progress::Progress;
+use self::progress::FollowerProgress;
 use self::snapshot_floor::SnapshotFloor;
 use super::aggregation::Aggregation;
 use crate::config::NodeConfig;
@@ -300,7 +300,7 @@ impl Replicator {
             .map(|(_, entries)| entries)
             .reduce(EntryRange::merge);
         if let Some(entries) = merged {
-            let is_receiver = |follower: &Progress| members.contains(&follower.member());
+            let is_receiver = |follower: &FollowerProgress| members.contains(&follower.member());
             // Retransmissions are never armed, so that they don't depend on the aggregator.
             self.send_entries(is_receiver, entries, 0, aggregation, cx);
         }
@@ -337,13 +337,13 @@ impl Replicator {
             range: self.next_shared_index..=last,
             bytes_max: usize::MAX,
         };
-        self.send_entries(Progress::is_in_step, entries, arm, aggregation, cx);
+        self.send_entries(FollowerProgress::is_in_step, entries, arm, aggregation, cx);
     }
 
     /// Sends `entries` to the selected followers, in shared Appends except in `raft` mode.
     fn send_entries(
         &self,
-        is_receiver: impl Fn(&Progress) -> bool,
+        is_receiver: impl Fn(&FollowerProgress) -> bool,
         entries: EntryRange,
         arm: u64,
         aggregation: &Aggregation,

@@ -33,7 +33,7 @@ const SINGLE_APPEND: usize = 1;
 const CATCH_UP_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct FollowerProgress {
     member: MemberId,
     reach: MulticastReach,
     heard: Option<Instant>,
@@ -70,7 +70,7 @@ enum FollowerState {
     Silent,
 }
 
-impl Progress {
+impl FollowerProgress {
     pub(super) fn new(member: MemberId, timing: &Timing) -> Self {
         Self {
             member,
@@ -216,7 +216,7 @@ impl Progress {
     }
 }
 
-impl Progress {
+impl FollowerProgress {
     /// Records an acknowledgement before Raft counts it.
     pub(super) fn record_ack(
         &mut self,
@@ -349,7 +349,7 @@ impl Progress {
     }
 }
 
-impl Progress {
+impl FollowerProgress {
     pub(super) fn record_sent(&mut self, now: Instant, last: LogIndex) {
         self.sent = self.sent.max(last);
         self.timer.begin_sample(now, last);
@@ -475,7 +475,7 @@ impl Progress {
     }
 }
 
-impl Progress {
+impl FollowerProgress {
     pub(super) fn schedule_probe(&mut self, prev: LogIndex) {
         self.probe_due = Some(prev);
     }

@@ -16,7 +16,7 @@ use crate::metrics::telemetry::Recorder;
 use crate::node::error::RunError;
 use crate::node::group::execution::workers::{Workers, poll_budget};
 use crate::node::group::execution::{
-    ExecutionSetup, Job, OnPanic, Progress, Report, execute_first, save_snapshot,
+    ApplyProgress, ExecutionSetup, Job, OnPanic, Report, execute_first, save_snapshot,
     split_first_bundle,
 };
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
@@ -82,7 +82,7 @@ pub(super) struct Shared {
 }
 
 pub(super) struct PendingProgress {
-    pub(super) progress: Progress,
+    pub(super) progress: ApplyProgress,
     is_urgent: bool,
 }
 
@@ -449,7 +449,7 @@ impl ApplyThread {
     /// Makes the applier's progress available to the network thread, and wakes that thread only if
     /// the progress is urgent or awaited.
     fn publish_progress(&mut self, now: Instant) {
-        let mut progress = Progress::take_from(&mut self.applier, now);
+        let mut progress = ApplyProgress::take_from(&mut self.applier, now);
         let previous_report = std::mem::replace(&mut self.published_report, progress.apply_report);
         let previous_halt = std::mem::replace(&mut self.published_halt, progress.halt);
         let mut is_urgent = progress.digest.is_some()

@@ -19,7 +19,7 @@ use r2p2_udp::{Clock, TransmitBatch};
 
 use self::apply::{ApplyThread, BATCH_MAX, Item, Shared};
 use self::deferral::Deferral;
-use super::{Backlog, Execution, ExecutionSetup, Job, Progress, Report};
+use super::{ApplyProgress, Backlog, Execution, ExecutionSetup, Job, Report};
 use crate::node::error::RunError;
 use crate::node::handoff::{ReturnReceiver, return_ring};
 use crate::node::process::ReplySender;
@@ -170,7 +170,7 @@ impl Execution for Threaded {
 
     fn on_replies_sent(&mut self, _: Instant) {}
 
-    fn take_progress(&mut self) -> Option<Progress> {
+    fn take_progress(&mut self) -> Option<ApplyProgress> {
         let pending = self.shared.progress.try_lock().ok()?.take()?;
         Some(pending.progress)
     }
