@@ -1,9 +1,9 @@
 //! The protocol between an importer and the service.
 //!
 //! An importer sends one request at a time. A request consists either of [`STEP`], a token and a
-//! [`ImportStep`], or of [`CHECK`] and a token. The token is a random value that identifies the import.
-//! The service accepts only the token of the latest `Begin` step, so two importers can't mix their
-//! data.
+//! [`ImportStep`], or of [`CHECK`] and a token. The token is a random value that identifies the
+//! import. The service accepts only the token of the latest `Begin` step, so two importers can't
+//! mix their data.
 //!
 //! A step is answered with one `Notice::Done`, whose payload is an `Option<Position>`.
 

@@ -18,8 +18,8 @@
 //! precede the end, with the facts of a [`Switch`].
 //!
 //! These files live in users' repositories for years. Any change to their meaning, including to
-//! [`TrialCall::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`FORMAT`] and a
-//! reader for the old one.
+//! [`TrialCall::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`FORMAT`]
+//! and a reader for the old one.
 
 use std::collections::BTreeMap;
 use std::fmt;
