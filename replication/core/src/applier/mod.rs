@@ -1415,8 +1415,8 @@ impl Applier {
 
     /// Queues `work` with the `plan` that [`route`](Self::route) just returned for it.
     ///
-    /// Unless the work fails, `step` later yields the ticket exactly once, in [`SchedulerAction::Executed`] or
-    /// in a job.
+    /// Unless the work fails, `step` later yields the ticket exactly once, in
+    /// [`SchedulerAction::Executed`] or in a job.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
         let nat_address = match &work {
             Work::Apply(entry) => self.reply_writer.nat_address_for(entry.index),

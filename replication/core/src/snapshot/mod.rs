@@ -160,7 +160,8 @@ pub trait SnapshotStore: Send {
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError>;
 
     /// Verifies `count` chunks starting at `first`, ignoring any that don't exist. Along with chunk
-    /// 0, it verifies everything else that a restart would read.
+    /// 0, it verifies everything else that a restart would read. If consecutive calls cover all
+    /// chunks, the last one also verifies the snapshot's id.
     fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError>;
 
     /// Opens a snapshot, if it exists. The reader is independent of the store.

@@ -22,6 +22,7 @@ pub fn chunk_checksum(number: u64, bytes: &[u8]) -> u64 {
 }
 
 /// Computes the id of a snapshot.
+#[derive(Debug)]
 pub struct SnapshotHasher(SipHasher13);
 
 impl SnapshotHasher {

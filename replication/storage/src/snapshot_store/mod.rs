@@ -47,6 +47,7 @@ pub struct FileSnapshotStore {
     /// Files with a bad name, header or trailer. Kept until the node has another state to rely on.
     damaged: Vec<String>,
     last_read: Option<OpenSnapshot>,
+    scrub_pass: Option<ScrubPass>,
     receiving: Option<Receiving>,
     /// Keep a partial download on disk, so that another process can resume it.
     keeps_partial: bool,
@@ -56,6 +57,14 @@ pub struct FileSnapshotStore {
 struct OpenSnapshot {
     info: SnapshotInfo,
     file: Box<dyn File>,
+}
+
+/// A scrub that has verified all chunks before `next`.
+#[derive(Debug)]
+struct ScrubPass {
+    id: u64,
+    next: u64,
+    hasher: SnapshotHasher,
 }
 
 #[derive(Debug)]
@@ -187,6 +196,7 @@ impl FileSnapshotStore {
             snapshots: kept,
             damaged: Vec::new(),
             last_read: None,
+            scrub_pass: None,
             receiving: None,
             keeps_partial: false,
         }
@@ -441,8 +451,32 @@ impl SnapshotStore for FileSnapshotStore {
         if first == 0 {
             identify_named(&self.files, &self.path_of(&info))?;
         }
+
+        // A chunk of another snapshot matches its own checksum, so only the id reveals it. That
+        // takes all chunks, in order.
+        let mut hasher = match self.scrub_pass.take() {
+            _ if first == 0 => Some(SnapshotHasher::new(info.index, info.term)),
+            Some(pass) if (pass.id, pass.next) == (id, first) => Some(pass.hasher),
+            _ => None,
+        };
         for number in start..end {
-            read_verified_chunk(&*file, &info, number)?;
+            let chunk = read_verified_chunk(&*file, &info, number)?;
+            if let Some(hasher) = &mut hasher {
+                hasher.add(chunk.checksum);
+            }
+        }
+
+        let Some(hasher) = hasher else {
+            return Ok(());
+        };
+        if end < info.chunks() {
+            let next = end;
+            self.scrub_pass = Some(ScrubPass { id, next, hasher });
+        } else if hasher.finish(info.len) != id {
+            return Err(StorageError::Damaged(format!(
+                "the snapshot of entry {} contains a chunk of another snapshot",
+                info.index
+            )));
         }
         Ok(())
     }

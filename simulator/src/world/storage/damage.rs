@@ -401,7 +401,7 @@ mod tests {
     use crate::engine::{ReadFault, table_files};
 
     #[test]
-    fn a_node_does_not_start_from_a_snapshot_with_a_chunk_of_another() {
+    fn a_scrub_and_a_start_both_reject_a_snapshot_with_a_chunk_of_another() {
         let disk = SimulatedDisk::new(0);
         let files = disk.files();
         files.create_directory(Path::new(DATA_DIR)).unwrap();
@@ -409,12 +409,18 @@ mod tests {
         let state = Box::new(vec![1_u8; 2 * CHUNK_LEN]);
         let info = snapshots.put(7, 3, b"meta", state).unwrap();
 
+        let scrub_in_steps = |snapshots: &mut FileSnapshotStore| {
+            (0..info.chunks()).try_for_each(|number| snapshots.scrub(info.id, number, 1))
+        };
+        scrub_in_steps(&mut snapshots).unwrap();
+
         let foreign = foreign_snapshot(&info).unwrap();
         let start = SNAPSHOT_HEADER_LEN + SLOT_LEN;
         disk.edit(&snapshot_path(&info), |bytes| {
             overwrite(bytes, start..start + SLOT_LEN, &foreign, start);
         });
         assert!(snapshots.read(info.id, 1).is_ok(), "the chunk is intact");
+        scrub_in_steps(&mut snapshots).unwrap_err();
 
         let engine_files = table_files(&files, &snapshot_dir(), &ReadFault::default());
         let tables = Store::open(engine_files, 1).unwrap();

@@ -137,7 +137,7 @@ impl Trial {
 
         let (mut snapshots, tables) = self.open_states(&disk).map_err(|error| error.detail())?;
         load_newest(&mut snapshots, &tables, &mut stored).map_err(|error| error.detail())?;
-        self.check_snapshots(&disk, damage, &mut snapshots, &stored)?;
+        self.check_snapshots(&disk, &mut snapshots, &stored)?;
         // A real disk would remap the sector on the next write, but ours doesn't.
         if damage.iter().any(|one| one.effect() == Effect::BadSector) {
             return Ok(Cost::Unsupported);
@@ -145,7 +145,13 @@ impl Trial {
 
         // If a later record was repeated right after a damaged header, the start has cleared the
         // segment from there on. Until the next batch, another start refuses it as blank.
-        if !lost.is_empty() && inspect(&disk.copy(0), self.owner).is_err() {
+        let has_moved_record = (damage.iter()).any(|one| {
+            matches!(
+                one.effect(),
+                Effect::RepeatedWrite | Effect::MisdirectedWrite
+            )
+        });
+        if has_moved_record && !lost.is_empty() && inspect(&disk.copy(0), self.owner).is_err() {
             return Ok(Cost::Unsupported);
         }
 
@@ -245,7 +251,6 @@ impl Trial {
     fn check_snapshots(
         &self,
         disk: &SimulatedDisk,
-        damage: &[Damage],
         snapshots: &mut FileSnapshotStore,
         loaded: &Stored,
     ) -> Result<(), String> {
@@ -255,18 +260,13 @@ impl Trial {
                 continue;
             }
 
-            // A scrub verifies one chunk at a time, so it accepts those of another snapshot.
-            let may_have_other_chunks = damage.iter().any(|one| {
-                use Effect::{MisdirectedWrite, RepeatedWrite};
-                one.path() == path && matches!(one.effect(), MisdirectedWrite | RepeatedWrite)
-            });
             let what = if loaded.snapshot.as_ref().is_some_and(|(it, _)| *it == info) {
                 "it starts from"
             } else if let Ok(Some(mut opened)) = snapshots.open(info.id)
                 && opened.state.read_to_end(&mut Vec::new()).is_ok()
             {
                 "it reads all of"
-            } else if !may_have_other_chunks && scrub(disk, &info).is_ok() {
+            } else if scrub(disk, &info).is_ok() {
                 "a scrub accepts"
             } else {
                 continue;
