@@ -346,6 +346,8 @@ impl<'a> SteadyStateCheck<'a> {
         );
         let is_sessionless = client < self.options.sessionless_clients();
         let refusals = StallTimer::start(world, Duration::ZERO);
+        // `await_outcome` records the missed bound.
+        let silence = StallTimer::start(world, STALL_LIMIT);
         let mut expiries = 0;
         loop {
             self.drop_retransmissions(world);
@@ -362,15 +364,16 @@ impl<'a> SteadyStateCheck<'a> {
 
             let unanswered = format!("{what}, and has no reply");
             match self.await_outcome(world, client, REPLY_TIMEOUT, &unanswered)? {
-                None
-                | Some(
+                Some(
                     Outcome::Ok(_)
                     | Outcome::ServiceError(_)
                     | Outcome::NotExecuted(NotExecuted::Refused(_)),
                 ) => return Ok(()),
-                // After a setback only a retransmission gets a reply, and that needs a session.
+                // After a setback only a retransmission gets a reply, and that needs a session. A
+                // new operation has to succeed, though.
+                None => silence.check(world, &unanswered)?,
                 Some(Outcome::Unknown) if is_sessionless && self.retransmission_loss.is_none() => {
-                    return Ok(());
+                    silence.check(world, &unanswered)?;
                 }
                 Some(Outcome::Expired) if expiries < EXPIRIES_MAX => expiries += 1,
                 Some(Outcome::Expired) => {

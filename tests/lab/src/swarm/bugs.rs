@@ -26,7 +26,7 @@ use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::phases::ErrorWatch;
-use simulator::swarm::{Options, Verdict};
+use simulator::swarm::{Options, StallTimer, Verdict};
 use simulator::world::{DiskConfig, Launch, StorageStep};
 use simulator::{Party, WorldConfig};
 
@@ -40,7 +40,7 @@ const MS: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// How often the operator looks at the nodes.
 const OPERATOR_INTERVAL: Duration = Duration::from_millis(100);
-/// Time limit for the replicas to agree. A node waits 10 s between two repairs.
+/// Bound on the time for the replicas to agree. A node waits 10 s between two repairs.
 const TIMEOUT: Duration = Duration::from_secs(35);
 /// The steps of a snapshot transfer during which a node may learn that it has diverged.
 const SLOW_STEPS: [StorageStep; 3] = [StorageStep::Read, StorageStep::Seal, StorageStep::Install];
@@ -374,13 +374,11 @@ impl<'a> Phase<'a> {
         self.world.node(self.world.leader()?)
     }
 
-    /// Runs the load and the operator until `is_done`. Fails with `what` on a timeout.
+    /// Runs the load and the operator until `is_done`. Fails with `what` on a stall.
     fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Waited {
-        let deadline = self.world.now() + TIMEOUT;
+        let timer = StallTimer::start(self.world, TIMEOUT);
         while !is_done(self) {
-            if self.world.now() >= deadline || self.world.observer().violation().is_some() {
-                return Err(what.to_owned());
-            }
+            timer.check(self.world, what)?;
 
             for client in 0..CLIENTS {
                 self.run_client(client)?;

@@ -271,7 +271,7 @@ impl Overload {
         setup.world.recording = recording;
         let experiment = slot.insert(Experiment::new(&setup));
         if let Err(what) = check_single_client(experiment, &setup) {
-            miss_bound(experiment, &what);
+            return Verdict::Liveness(format!("in the overload phase, {what}"));
         }
         if let Err(what) = self.overload(experiment, &setup, peak) {
             miss_bound(experiment, &what);
@@ -457,7 +457,8 @@ fn miss_bound(experiment: &mut Experiment, what: &str) {
     experiment.world_mut().miss_bound(what);
 }
 
-/// Has one client send small requests one at a time, and then a burst.
+/// Has one client send small requests one at a time, and then a burst. Fails if the client
+/// exceeds its limit on bursts.
 fn check_single_client(experiment: &mut Experiment, setup: &Setup) -> Result<(), String> {
     let flow = |in_flight| {
         [Flow {
@@ -469,9 +470,8 @@ fn check_single_client(experiment: &mut Experiment, setup: &Setup) -> Result<(),
     let span = experiment.offer(&flow(1), setup.idle_latency(SHORT) * 40);
     let held = experiment.measure(&span, 0).longest_hold();
     if !held.is_zero() {
-        return Err(format!(
-            "a single client with one operation in flight pauses for {held:?}"
-        ));
+        let what = format!("a single client with one operation in flight pauses for {held:?}");
+        miss_bound(experiment, &what);
     }
 
     experiment.offer(&flow(BURST_MAX + 1), Duration::ZERO);

@@ -253,7 +253,8 @@ impl FurtherPhases for OwnPhases {
                 report,
                 |slot| bugs.run(options, recording, slot),
                 |scenario| scenario,
-            );
+            )
+            .or(failure);
         }
         if phases.has_logs && !report.has_failed() {
             let compared =
