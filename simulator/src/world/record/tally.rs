@@ -53,6 +53,7 @@ const RARE_COUNTERS: [&str; 11] = [
     "power_losses",
     "votes_lost",
     "replies_held_back",
+    "requests_held_back",
     "leaders_with_shorter_log",
     "leaders_with_much_shorter_log",
 ];
