@@ -65,9 +65,20 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
         let mut status = Value::Null;
         until("all operations are measured", || {
             status = cluster.status();
-            // The client may have retransmitted its read.
-            let reads = sum(&status, "/counters/applier.reads_executed");
-            reads > 0.0 && sum(&status, "/latency/operation.duration/count") == 3.0 + reads
+            let counter = |name: &str| sum(&status, &format!("/counters/applier.{name}"));
+            // On a busy machine the client retransmits. Each copy of the read may be executed, and
+            // a copy that gets its own log entry or finds the session closed is measured as well.
+            let reads = counter("reads_executed");
+            let copies = [
+                "duplicate_writes",
+                "entries_ignored_session_expired",
+                "entries_ignored_below_window",
+                "retransmissions_answered",
+                "retransmissions_unanswered",
+            ];
+            let copies: f64 = copies.into_iter().map(counter).sum();
+            let extra = sum(&status, "/latency/operation.duration/count") - 3.0 - reads;
+            reads > 0.0 && (0.0..=copies).contains(&extra)
         });
 
         let stages = ["order", "commit", "execute", "reply"].map(|stage| {
