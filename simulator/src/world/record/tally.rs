@@ -43,7 +43,7 @@ const START_COUNTERS: [&str; 7] = [
     "restarts_for_damage",
 ];
 
-const RARE_COUNTERS: [&str; 11] = [
+const RARE_COUNTERS: [&str; 12] = [
     "late_commands",
     "volumes_returned",
     "feedback_refused",
