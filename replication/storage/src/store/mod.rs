@@ -393,15 +393,8 @@ impl DiskStorage {
         // intact. If 9 says that 8 was persisted, 8 is damaged and has to be repaired. If they were
         // written for the same sync and nothing vouches for them, both are dropped.
         let remainder = scan_remainder(&mut cursor, header.salt, end)?;
-        // Neither the header (a reconstructed one has `first_batch` 0) nor any batch is readable.
-        // That can't be a torn write, because the segment was persisted before it was listed, and
-        // it may have held a vote.
-        if end <= SEGMENT_HEADER_LEN as u64 && remainder.batches_end == 0 && header.first_batch == 0
-        {
-            guard!("wal-last-segment-blank");
-            cursor.check_readable_from(0)?;
-            return Err(missing());
-        }
+        // A reconstructed header has `first_batch` 0.
+        let has_lost_start = header.first_batch == 0 && end <= SEGMENT_HEADER_LEN as u64;
 
         // If the replay stopped short of a persisted batch, continue past the corruption. The first
         // batch always counts, because it is persisted before the segment is listed.
@@ -416,6 +409,19 @@ impl DiskStorage {
         if has_gap {
             let mut cursor = Cursor::open(self.files(), &self.path, last, end..u64::MAX)?;
             end = self.replay_records(&header, &mut cursor, known_safe, &mut replay)?;
+        }
+
+        // Neither the header nor any batch that we keep is readable. That can't be a torn write,
+        // because the segment was persisted before it was listed, and it may have held a vote.
+        // Batches after `end` don't count: we would zero them, and the next start would then fail.
+        if has_lost_start {
+            let start = SEGMENT_HEADER_LEN as u64;
+            let mut kept = Cursor::open(self.files(), &self.path, last, start..end.max(start))?;
+            if scan_remainder(&mut kept, header.salt, start)?.batches_end == 0 {
+                guard!("wal-last-segment-blank");
+                cursor.check_readable_from(0)?;
+                return Err(missing());
+            }
         }
 
         // An unreadable page must not be mistaken for a torn write.

@@ -478,6 +478,26 @@ fn a_blank_last_segment_is_damage() {
     assert_damaged(&copy, "segment 3, the last one");
 }
 
+/// A start would clear the segment from the marker on, and the next start would find it blank.
+#[test]
+fn a_misplaced_marker_after_a_damaged_header_is_damage() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    write_synced(&mut store, 1, &[1], 500);
+    write_synced(&mut store, 2, &[1], 500);
+    store.mark_safe().unwrap();
+
+    let copy = directory.copy();
+    let (_, offsets) = records_in(&copy.segment(1));
+    let marker = offsets[offsets.len() - 2]..offsets[offsets.len() - 1];
+    change_file(&copy.segment(1), |bytes| {
+        let to = SEGMENT_HEADER_LEN + 16;
+        bytes.copy_within(marker, to);
+        bytes[..to].fill(0);
+    });
+    assert_damaged(&copy, "segment 1, the last one");
+}
+
 #[test]
 fn an_unreadable_last_batch_is_not_dropped_as_an_incomplete_write() {
     let directory = TestStore::new();
