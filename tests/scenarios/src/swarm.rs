@@ -136,6 +136,11 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
+        // A store with a damaged segment header and a misplaced marker loaded only once.
+        18_442_245_293_334_300_117,
+        // False alarm: a manifest from a time with durability `os` made a power loss look like a
+        // loss of writes.
+        18_442_243_121_292_455_021,
         // False alarm: a direct read to a deaf leader took longer than a session of 121.5 ms.
         826_029_795_612,
         // An archiver resumed after a base while the clock stood still, and estimated times that

@@ -84,10 +84,6 @@ impl Damage {
         self.effect
     }
 
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
     pub(super) fn is_in_manifest(&self) -> bool {
         self.path.ends_with(MANIFEST)
     }

@@ -14,7 +14,7 @@ use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::{Identity, Persist, Storage as _, StorageError, Stored};
 use hovercraft_core::table::{Store, load_newest};
 use hovercraft_core::{GroupId, NodeId};
-use hovercraft_simulated_disk::SimulatedDisk;
+use hovercraft_simulated_disk::{Loss, SimulatedDisk};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
 use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, space};
@@ -47,7 +47,7 @@ pub(super) enum Cost {
     /// Snapshots or entries, or nothing that the node needs.
     Files,
     /// A running node would be outside the fault model or the simulator's: the store looks like an
-    /// old copy, has forgotten its peers, sits on a sector that never heals, or loads only once.
+    /// old copy, has forgotten its peers, or sits on a sector that never heals.
     Unsupported,
 }
 
@@ -143,18 +143,6 @@ impl Trial {
             return Ok(Cost::Unsupported);
         }
 
-        // If a later record was repeated right after a damaged header, the start has cleared the
-        // segment from there on. Until the next batch, another start refuses it as blank.
-        let has_moved_record = (damage.iter()).any(|one| {
-            matches!(
-                one.effect(),
-                Effect::RepeatedWrite | Effect::MisdirectedWrite
-            )
-        });
-        if has_moved_record && !lost.is_empty() && inspect(&disk.copy(0), self.owner).is_err() {
-            return Ok(Cost::Unsupported);
-        }
-
         if rng.random_ratio(1, 3) {
             let used: u64 = disk.sizes(|_| true).iter().sum();
             disk.set_size(SMALL_DISK.size, used + SMALL_DISK.reserve() - 1);
@@ -186,13 +174,24 @@ impl Trial {
             return Err(after_restart(format!("it has also lost entry {index}")));
         }
 
-        Ok(if stored.peers.is_empty() {
+        // A manifest from a time with the other durability is wrong about what a power loss takes.
+        let is_misled = damage.iter().any(Damage::is_in_manifest)
+            && self.reports_power_loss(damaged) != self.reports_power_loss(&self.intact);
+        Ok(if stored.peers.is_empty() || is_misled {
             Cost::Unsupported
         } else if !lost.is_empty() && damage.iter().all(Damage::is_in_segment) {
             Cost::Entries
         } else {
             Cost::Files
         })
+    }
+
+    /// Whether the store on `disk` would be stale after a power loss.
+    fn reports_power_loss(&self, disk: &SimulatedDisk) -> bool {
+        let copy = disk.copy(0);
+        copy.write_back();
+        copy.lose_power(Loss::Everything);
+        inspect(&copy, self.owner).is_ok_and(|(_, stored, _)| stored.may_have_lost_writes)
     }
 
     /// Whether the store has gone back in time because the damage took its last batches along with
