@@ -363,6 +363,10 @@ class Base(EveryOverlay, Deployment):
         self.assertEqual(run("hc kv scan"), saved)
         self.assertTrue(list(self.k8s.volume_of("data-hovercraft-1").glob("before-restore-*")))
 
+        # An idle client may only learn of the restore during its next call, which then fails.
+        with Writer(self.connect, connections=1, may_fail=True):
+            pass
+
         archive = self.k8s.volume_of("hovercraft-backups") / "archive"
         with Writer(self.connect):
             wait_for("the new cluster's archive", lambda: len(list(archive.glob("*/"))) == 2)
