@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::SnapshotView;
 use super::reception::Reception;
-use super::stream::{ChunkReader, SnapshotHasher, write_chunks};
+use super::stream::{ChunkReader, IdVerifier, write_chunks};
 use super::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore};
 use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
@@ -176,11 +176,11 @@ impl SnapshotStore for MemorySnapshotStore {
         }
 
         let info = incoming.reception.info();
-        let mut hasher = SnapshotHasher::new(info.index, info.term);
+        let mut verifier = IdVerifier::new(info);
         for chunk in incoming.chunks.values() {
-            hasher.add(chunk.checksum);
+            verifier.add(chunk.checksum);
         }
-        if hasher.finish(info.len) != info.id {
+        if !verifier.matches() {
             return Ok(Sealed::Invalid);
         }
 

@@ -23,11 +23,11 @@ pub fn chunk_checksum(number: u64, bytes: &[u8]) -> u64 {
 
 /// Computes the id of a snapshot.
 #[derive(Debug)]
-pub struct SnapshotHasher(SipHasher13);
+pub(crate) struct SnapshotHasher(SipHasher13);
 
 impl SnapshotHasher {
     /// Starts hashing a snapshot that ends at this index and term.
-    pub fn new(index: LogIndex, term: Term) -> Self {
+    pub(crate) fn new(index: LogIndex, term: Term) -> Self {
         let mut hasher = SipHasher13::new();
         hasher.write(&index.to_be_bytes());
         hasher.write(&term.to_be_bytes());
@@ -35,14 +35,40 @@ impl SnapshotHasher {
     }
 
     /// Adds the checksum of the next chunk.
-    pub fn add(&mut self, checksum: u64) {
+    pub(crate) fn add(&mut self, checksum: u64) {
         self.0.write(&checksum.to_be_bytes());
     }
 
     /// Returns the id of a stream of `len` bytes.
-    pub fn finish(mut self, len: u64) -> u64 {
+    pub(crate) fn finish(mut self, len: u64) -> u64 {
         self.0.write(&len.to_be_bytes());
         self.0.finish().max(1)
+    }
+}
+
+/// Checks that chunks belong to a given snapshot. A chunk of another snapshot matches its own
+/// checksum, so only the id reveals it.
+#[derive(Debug)]
+pub struct IdVerifier {
+    info: SnapshotInfo,
+    hasher: SnapshotHasher,
+}
+
+impl IdVerifier {
+    /// Starts at the first chunk of this snapshot.
+    pub fn new(info: SnapshotInfo) -> Self {
+        let hasher = SnapshotHasher::new(info.index, info.term);
+        Self { info, hasher }
+    }
+
+    /// Adds the checksum of the next chunk. The caller verifies the chunk's bytes.
+    pub fn add(&mut self, checksum: u64) {
+        self.hasher.add(checksum);
+    }
+
+    /// Returns whether these were all of the snapshot's chunks, in order.
+    pub fn matches(self) -> bool {
+        self.hasher.finish(self.info.len) == self.info.id
     }
 }
 
@@ -146,19 +172,18 @@ pub struct ChunkReader<F> {
     next_number: u64,
     bytes: Bytes,
     /// `None` once the id has been verified.
-    hasher: Option<SnapshotHasher>,
+    verifier: Option<IdVerifier>,
 }
 
 impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
     /// Creates a reader that gets its chunks, by number, from `read`.
     pub fn new(info: SnapshotInfo, read: F) -> Self {
-        let hasher = Some(SnapshotHasher::new(info.index, info.term));
         Self {
             info,
             read_chunk: read,
             next_number: 0,
             bytes: Bytes::new(),
-            hasher,
+            verifier: Some(IdVerifier::new(info)),
         }
     }
 
@@ -194,12 +219,12 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
         }
 
         self.next_number += 1;
-        if let Some(hasher) = &mut self.hasher {
-            hasher.add(checksum);
+        if let Some(verifier) = &mut self.verifier {
+            verifier.add(checksum);
         }
         if self.next_number == self.info.chunks()
-            && let Some(hasher) = self.hasher.take()
-            && hasher.finish(self.info.len) != self.info.id
+            && let Some(verifier) = self.verifier.take()
+            && !verifier.matches()
         {
             guard!("snapshot-content-not-its-id");
             return Err(damaged("its chunks belong to another snapshot"));

@@ -9,7 +9,7 @@ use super::{Store, stream};
 use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
 use crate::snapshot::reception::Reception;
-use crate::snapshot::stream::{ChunkReader, META_MAX, SnapshotHasher};
+use crate::snapshot::stream::{ChunkReader, IdVerifier, META_MAX};
 use crate::snapshot::{
     Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotRequest, SnapshotStore,
 };
@@ -30,7 +30,7 @@ struct Incoming {
     reception: Reception,
     unparsed_chunks: BTreeMap<u64, Chunk>,
     next_chunk: u64,
-    hasher: SnapshotHasher,
+    verifier: IdVerifier,
     target: Target,
 }
 
@@ -59,7 +59,7 @@ impl DurableSnapshotStore {
     fn parse_chunks(&mut self, mut incoming: Incoming) -> Result<(), StorageError> {
         while let Some(chunk) = incoming.unparsed_chunks.get(&incoming.next_chunk).cloned() {
             incoming.next_chunk += 1;
-            incoming.hasher.add(chunk.checksum);
+            incoming.verifier.add(chunk.checksum);
 
             let pushed = match &mut incoming.target {
                 Target::Malformed => Ok(()),
@@ -178,7 +178,7 @@ impl SnapshotStore for DurableSnapshotStore {
             reception: Reception::new(info),
             unparsed_chunks: BTreeMap::new(),
             next_chunk: 0,
-            hasher: SnapshotHasher::new(info.index, info.term),
+            verifier: IdVerifier::new(info),
             target: Target::Unknown(Vec::new()),
         });
         Ok(())
@@ -227,7 +227,7 @@ impl SnapshotStore for DurableSnapshotStore {
         };
 
         let info = incoming.reception.info();
-        let is_id_wrong = incoming.hasher.finish(info.len) != info.id;
+        let is_id_wrong = !incoming.verifier.matches();
         if guard!("tables-not-as-announced", is_id_wrong) {
             return Ok(Sealed::Invalid);
         }

@@ -1,5 +1,5 @@
 use super::Store;
-use crate::snapshot::stream::SnapshotHasher;
+use crate::snapshot::stream::IdVerifier;
 use crate::snapshot::{
     ChunkRequester, SCRUB_STEP_CHUNKS, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
     SnapshotStoreWork,
@@ -115,15 +115,14 @@ fn verify_chunks(
     snapshot_store: &mut dyn SnapshotStore,
     info: &SnapshotInfo,
 ) -> Result<(), StorageError> {
-    let mut hasher = SnapshotHasher::new(info.index, info.term);
+    let mut verifier = IdVerifier::new(*info);
     for number in 0..info.chunks() {
         if let Some(chunk) = snapshot_store.read(info.id, number)? {
-            hasher.add(chunk.checksum);
+            verifier.add(chunk.checksum);
         }
     }
-    // A chunk of another snapshot matches its own checksum. If only the install noticed it, the
-    // node would restart and choose this file again, forever.
-    if hasher.finish(info.len) != info.id {
+    // If only the install noticed this, the node would restart and choose the file again, forever.
+    if !verifier.matches() {
         let what = "its chunks belong to another snapshot";
         return Err(StorageError::Damaged(what.to_owned()));
     }

@@ -17,7 +17,7 @@ use hovercraft_core::file_system::{Access, File, Files, Kind};
 use hovercraft_core::id::{LogIndex, Term};
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::reception::Reception;
-use hovercraft_core::snapshot::stream::{ChunkReader, SnapshotHasher, write_chunks};
+use hovercraft_core::snapshot::stream::{ChunkReader, IdVerifier, write_chunks};
 use hovercraft_core::snapshot::{
     Chunk, Opened, RECEIVED_SYNC_BYTES, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore,
     chunk_checksum,
@@ -64,7 +64,7 @@ struct OpenSnapshot {
 struct ScrubPass {
     id: u64,
     next: u64,
-    hasher: SnapshotHasher,
+    verifier: IdVerifier,
 }
 
 #[derive(Debug)]
@@ -311,7 +311,7 @@ impl FileSnapshotStore {
 
     fn matches_id(receiving: &Receiving) -> Result<bool, StorageError> {
         let info = receiving.reception.info();
-        let mut hasher = SnapshotHasher::new(info.index, info.term);
+        let mut verifier = IdVerifier::new(info);
         for number in 0..info.chunks() {
             let chunk = read_chunk(&*receiving.file, &info, number).map_err(io_error)?;
             if guard!(
@@ -322,9 +322,9 @@ impl FileSnapshotStore {
                     "chunk {number} of a received snapshot does not match its checksum"
                 )));
             }
-            hasher.add(chunk.checksum);
+            verifier.add(chunk.checksum);
         }
-        Ok(hasher.finish(info.len) == info.id)
+        Ok(verifier.matches())
     }
 
     fn write_received_chunk(receiving: &mut Receiving, chunk: &Chunk) -> Result<(), StorageError> {
@@ -452,27 +452,26 @@ impl SnapshotStore for FileSnapshotStore {
             identify_named(&self.files, &self.path_of(&info))?;
         }
 
-        // A chunk of another snapshot matches its own checksum, so only the id reveals it. That
-        // takes all chunks, in order.
-        let mut hasher = match self.scrub_pass.take() {
-            _ if first == 0 => Some(SnapshotHasher::new(info.index, info.term)),
-            Some(pass) if (pass.id, pass.next) == (id, first) => Some(pass.hasher),
+        // Verifying the id takes all chunks, in order.
+        let mut verifier = match self.scrub_pass.take() {
+            _ if first == 0 => Some(IdVerifier::new(info)),
+            Some(pass) if (pass.id, pass.next) == (id, first) => Some(pass.verifier),
             _ => None,
         };
         for number in start..end {
             let chunk = read_verified_chunk(&*file, &info, number)?;
-            if let Some(hasher) = &mut hasher {
-                hasher.add(chunk.checksum);
+            if let Some(verifier) = &mut verifier {
+                verifier.add(chunk.checksum);
             }
         }
 
-        let Some(hasher) = hasher else {
+        let Some(verifier) = verifier else {
             return Ok(());
         };
         if end < info.chunks() {
             let next = end;
-            self.scrub_pass = Some(ScrubPass { id, next, hasher });
-        } else if hasher.finish(info.len) != id {
+            self.scrub_pass = Some(ScrubPass { id, next, verifier });
+        } else if !verifier.matches() {
             return Err(StorageError::Damaged(format!(
                 "the snapshot of entry {} contains a chunk of another snapshot",
                 info.index
