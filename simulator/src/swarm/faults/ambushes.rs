@@ -66,7 +66,7 @@ const STRIKES: &[(FaultKind, u32)] = &[
     (FaultKind::LateCommand, 1),
 ];
 
-/// What the injector has to do for an ambush.
+/// An instruction from an ambush to the injector.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Order {
     /// Start a fault on this node.
@@ -127,11 +127,12 @@ impl Ambushes {
     }
 
     /// Plans the ambush `fault`, unless the run has no moment to wait for.
-    pub(super) fn add(&mut self, options: &Options, world: &World, fault: Fault) -> Option<()> {
+    pub(super) fn add(&mut self, options: &Options, world: &World, fault: Fault) {
         let mut rng = SmallRng::seed_from_u64(fault.seed);
-        let moment = *possible_moments(options)
-            .choose_weighted(&mut rng, |moment| moment.weight())
-            .ok()?;
+        let moments = possible_moments(options);
+        let Ok(&moment) = moments.choose_weighted(&mut rng, |moment| moment.weight()) else {
+            return;
+        };
         let mut ambush = Ambush {
             id: fault.id,
             planned_lead_up: moment.pick_lead_up(options, &mut rng),
@@ -147,7 +148,6 @@ impl Ambushes {
             ambush.watch_all_nodes(world);
         }
         self.waiting.push(ambush);
-        Some(())
     }
 
     /// Returns how long the fault phase must last for the ambushes to finish.
@@ -232,11 +232,12 @@ impl Ambush {
             .collect();
     }
 
-    fn lead_up(&mut self, options: &Options, world: &World, orders: &mut Vec<Order>) -> Option<()> {
+    fn lead_up(&mut self, options: &Options, world: &World, orders: &mut Vec<Order>) {
         let tick = options.cluster.tick;
         let lead_up = std::mem::take(&mut self.planned_lead_up);
-        let leader = world.leader()?;
-        let members = world.nodes().members()?;
+        let (Some(leader), Some(members)) = (world.leader(), world.nodes().members()) else {
+            return;
+        };
         let has = |kind| lead_up.contains(&kind);
 
         // An election replaces the old leader's entries, so that's where a disk should hang. But a
@@ -252,7 +253,7 @@ impl Ambush {
         let needs_spare = has(FaultKind::Election) || has(FaultKind::Lag) || has(FaultKind::Tail);
         let is_left = |id: MemberId| id.node().0 != node && world.node(id.node().0).is_some();
         if needs_spare && !members.is_quorum(is_left) {
-            return None;
+            return;
         }
 
         self.deadline = Some(world.now() + tick * PATIENCE_TICKS);
@@ -273,8 +274,8 @@ impl Ambush {
             self.active_lead_up.push(fault.id);
             orders.push(Order::Start(fault, node));
         }
+        // These operations run under the faults, so that the node has something to catch up on.
         orders.push(Order::Stir);
-        Some(())
     }
 
     /// Strikes if a moment has come, and returns whether the ambush keeps waiting.
@@ -321,12 +322,13 @@ impl Ambush {
         options: &Options,
         world: &mut World,
         orders: &mut Vec<Order>,
-    ) -> Option<()> {
+    ) {
         let mut candidates = candidates.to_vec();
         candidates.retain(|(kind, _)| options.may_aim(*kind));
-        let (kind, _) = *candidates
-            .choose_weighted(&mut self.rng, |(_, weight)| *weight)
-            .ok()?;
+        let Ok(&(kind, _)) = candidates.choose_weighted(&mut self.rng, |(_, weight)| *weight)
+        else {
+            return;
+        };
 
         // The node depends on its leader as much as on itself.
         let leader = world.leader().filter(|_| self.rng.random_ratio(1, 6));
@@ -346,7 +348,6 @@ impl Ambush {
             target,
         });
         orders.push(Order::Start(self.new_fault(kind, lasts, world), target));
-        Some(())
     }
 
     fn random_duration(&mut self, options: &Options) -> Duration {

@@ -332,7 +332,7 @@ impl Injector {
             None => pick_victim(world, rng),
         };
         match fault.id.kind {
-            FaultKind::Ambush => self.ambushes.add(options, world, fault)?,
+            FaultKind::Ambush => self.ambushes.add(options, world, fault),
             FaultKind::Cut => {
                 let (inward, outward) =
                     [(true, true), (true, false), (false, true)][rng.random_range(0..3)];

@@ -198,75 +198,50 @@ impl FurtherPhases for OwnPhases {
         report: &mut Report,
     ) -> Option<Recording> {
         let phases = Phases::draw(case);
-        let mut failure = None;
+        let mut results = Results {
+            report,
+            recording: None,
+        };
         if let Some(overload) = phases.overload {
-            failure = run_phase(
-                report,
+            results.run(
                 |slot| overload.run(options, recording, slot),
                 Experiment::world_mut,
             );
         }
-        if let Some(catch_up) = phases.catch_up
-            && !report.has_failed()
-        {
-            failure = run_phase(
-                report,
-                |slot| catch_up.run(options, recording, slot),
-                |world| world,
-            )
-            .or(failure);
+        if let Some(catch_up) = phases.catch_up {
+            results.run(|slot| catch_up.run(options, recording, slot), |world| world);
         }
-        if let Some(starts) = phases.starts
-            && !report.has_failed()
-        {
-            failure = run_phase(
-                report,
-                |slot| starts.run(options, recording, slot),
-                |world| world,
-            )
-            .or(failure);
+        if let Some(starts) = phases.starts {
+            results.run(|slot| starts.run(options, recording, slot), |world| world);
         }
-        if let Some(timelines) = phases.timelines
-            && !report.has_failed()
-        {
-            failure = run_phase(
-                report,
+        if let Some(timelines) = phases.timelines {
+            results.run(
                 |slot| timelines.run(options, recording, slot),
                 |world| world,
-            )
-            .or(failure);
+            );
         }
-        if let Some(rekeying) = phases.rekeying
-            && !report.has_failed()
-        {
-            failure = run_phase(
-                report,
-                |slot| rekeying.run(options, recording, slot),
-                |world| world,
-            )
-            .or(failure);
+        if let Some(rekeying) = phases.rekeying {
+            results.run(|slot| rekeying.run(options, recording, slot), |world| world);
         }
-        if let Some(bugs) = phases.bugs
-            && !report.has_failed()
-        {
-            failure = run_phase(
-                report,
+        if let Some(bugs) = phases.bugs {
+            results.run(
                 |slot| bugs.run(options, recording, slot),
                 |scenario| scenario,
-            )
-            .or(failure);
+            );
         }
+
+        let Results { report, recording } = results;
         if phases.has_logs && !report.has_failed() {
             let compared =
                 panics::catch(|| ErrorWatch::default().capture(|| compare_logs(case.seed)));
             report.verdict = match compared {
-                Ok(Ok(())) => return failure,
+                Ok(Ok(())) => return recording,
                 Ok(Err(violation)) => Verdict::Safety(violation),
                 Err(panic) => Verdict::Panic(panic),
             };
             report.recent.clear();
         }
-        failure
+        recording
     }
 }
 
@@ -285,41 +260,59 @@ fn compare_logs(seed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Runs a phase and adds its results to `report`. Returns its recording if it fails, or is the
-/// first to miss a bound.
-fn run_phase<C>(
-    report: &mut Report,
-    phase: impl FnOnce(&mut Option<C>) -> Verdict,
-    world_of: fn(&mut C) -> &mut World,
-) -> Option<Recording> {
-    let mut slot = None;
+/// The combined results of a run's phases.
+struct Results<'a> {
+    report: &'a mut Report,
+    /// From the phase that failed, or else from the first one that missed a bound.
+    recording: Option<Recording>,
+}
 
-    let watch = ErrorWatch::default();
-    let verdict = panics::catch(|| watch.capture(|| phase(&mut slot)));
-    let verdict = match watch.first_error() {
-        Some(what) => Verdict::Safety(Violation::ErrorLogged { what }),
-        None => verdict.unwrap_or_else(Verdict::Panic),
-    };
-    let has_failed = verdict != Verdict::Clean;
-    if has_failed {
-        report.verdict = verdict;
-        report.recent = Vec::new();
-    }
+impl Results<'_> {
+    /// Runs a phase, unless an earlier one has failed.
+    fn run<C>(
+        &mut self,
+        phase: impl FnOnce(&mut Option<C>) -> Verdict,
+        world_of: fn(&mut C) -> &mut World,
+    ) {
+        let report = &mut *self.report;
+        if report.has_failed() {
+            return;
+        }
 
-    let world = world_of(slot.as_mut()?);
-    report.delivered += world.network().delivered();
-    report.trace ^= world.network().trace();
-    report.time += world.now().since(Instant::ZERO);
-    for (name, count) in world.counter_totals() {
-        *report.tally.entry(name).or_default() += count;
-    }
+        let mut slot = None;
 
-    let is_first_miss = report.missed_bound.is_none() && world.observer().missed_bound().is_some();
-    if is_first_miss {
-        report.missed_bound = world.observer().missed_bound().cloned();
+        let watch = ErrorWatch::default();
+        let verdict = panics::catch(|| watch.capture(|| phase(&mut slot)));
+        let verdict = match watch.first_error() {
+            Some(what) => Verdict::Safety(Violation::ErrorLogged { what }),
+            None => verdict.unwrap_or_else(Verdict::Panic),
+        };
+        let has_failed = verdict != Verdict::Clean;
+        if has_failed {
+            report.verdict = verdict;
+            report.recent = Vec::new();
+        }
+
+        let Some(world) = slot.as_mut().map(world_of) else {
+            return;
+        };
+        report.delivered += world.network().delivered();
+        report.trace ^= world.network().trace();
+        report.time += world.now().since(Instant::ZERO);
+        for (name, count) in world.counter_totals() {
+            *report.tally.entry(name).or_default() += count;
+        }
+
+        let is_first_miss =
+            report.missed_bound.is_none() && world.observer().missed_bound().is_some();
+        if is_first_miss {
+            report.missed_bound = world.observer().missed_bound().cloned();
+        }
+        if has_failed {
+            report.recent = world.observer().recent().map(ToString::to_string).collect();
+        }
+        if has_failed || is_first_miss {
+            self.recording = world.take_recording();
+        }
     }
-    if has_failed {
-        report.recent = world.observer().recent().map(ToString::to_string).collect();
-    }
-    (has_failed || is_first_miss).then(|| world.take_recording())?
 }
