@@ -783,7 +783,7 @@ impl Applier {
                 }
                 Effect::AboveWindow
             }
-            // The client has its reply or has abandoned the operation, so nobody is waiting.
+            // The client has its reply or has abandoned the operation, so it needs no answer.
             Admission::BelowWindow => Effect::BelowWindow,
         }
     }

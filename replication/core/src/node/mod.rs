@@ -56,9 +56,9 @@
 //! # Logging
 //!
 //! The debug level reports changes of state, such as a new leader or a follower that falls behind,
-//! so a steady load logs nothing. It never shows a request's body or a key. What can change with
-//! every request is sampled on a timer, which keeps it off the fast path and bounds the rate. See
-//! docs/operations/operating.md#logs.
+//! so a steady load logs nothing. It never shows a request's body or a key. State that can change
+//! with each request is sampled on a timer, which keeps it off the fast path and bounds the rate.
+//! See docs/operations/operating.md#logs.
 //!
 //! # Structure
 //!

@@ -51,7 +51,7 @@ impl Divergence {
             .take_if(|until| applied >= *until || is_stuck);
     }
 
-    /// Records what the node knows once it has no more outputs, so that all later ones reflect it.
+    /// Records the node's state once it has no more outputs, so that all later ones reflect it.
     pub fn on_idle(&mut self, node: &Node) {
         let was_diverged = std::mem::replace(&mut self.is_diverged, node.diverged_at().is_some());
         if self.is_diverged && !was_diverged {

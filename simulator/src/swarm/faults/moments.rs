@@ -17,7 +17,7 @@ use crate::world::{Host, StorageStep};
 /// A short stretch of a node's life in which a fault is unusually hard to handle.
 #[derive(Debug)]
 pub(super) struct CriticalMoment {
-    /// What the node is doing, as the trace shows it.
+    /// The node's activity, as the trace shows it.
     description: &'static str,
     /// Counts the ambushes that struck at this moment.
     counter: &'static str,

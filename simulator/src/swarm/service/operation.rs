@@ -24,7 +24,7 @@ pub(crate) struct Operation {
     pub(crate) receipt: Option<Receipt>,
 }
 
-/// What the application is told when an operation ends, besides its reply.
+/// The information that the application gets when an operation ends, besides its reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Receipt {
     pub(crate) session: u64,

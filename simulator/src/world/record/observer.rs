@@ -55,9 +55,9 @@ pub struct Faults {
 /// A bound on speed or traffic that a run has missed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MissedBound {
-    /// What was too slow, or sent too much.
+    /// A description of the bound and of the miss.
     pub what: String,
-    /// The events that led to it, oldest first. The run goes on, so they aren't its last ones.
+    /// The events that led to it, oldest first. The run continues, so they aren't its last ones.
     pub recent: Vec<String>,
 }
 

@@ -28,7 +28,7 @@ use super::small_disk::SMALL_DISK;
 use crate::checkers::durable::ExpectedStore;
 use crate::engine::{ReadFault, table_files};
 
-/// What a store knows about the end of its WAL, and therefore must not drop as a torn write.
+/// The end of a WAL as its store has recorded it. The store must not drop it as a torn write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KnownEnd {
     /// The last batch that the manifest vouches for.
@@ -37,7 +37,7 @@ pub(super) struct KnownEnd {
     pub(super) has_marker: bool,
 }
 
-/// What damage costs a node.
+/// The cost of some damage to a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cost {
     /// The store doesn't load.

@@ -384,7 +384,7 @@ impl Volume {
         self.snapshot_store.set_seal_delay(delay);
     }
 
-    /// What the snapshot thread is working on.
+    /// Returns the step that the snapshot thread is working on.
     pub(crate) fn current_step(&self) -> Option<StorageStep> {
         self.snapshot_store.current_step()
     }

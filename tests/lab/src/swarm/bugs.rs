@@ -52,7 +52,7 @@ const NEXT_FORMAT: usize = 2;
 const FIRST_BUILD: u64 = 1;
 const CHANGED_BUILD: u64 = 9;
 
-/// What goes wrong in the phase.
+/// The kind of bug that the phase injects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// The states of some replicas are damaged, while they run or while they replay their logs.
@@ -68,7 +68,7 @@ pub enum Bug {
 /// Options of the phase in which the service has a bug.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Bugs {
-    /// What goes wrong.
+    /// The injected bug.
     pub bug: Bug,
     /// The number of nodes.
     pub nodes: u16,
@@ -298,7 +298,7 @@ impl<'a> Phase<'a> {
         self.round()?;
         let agreed = self.settle()?;
 
-        // Whatever the operator has chosen must last without further help.
+        // The operator's remedy must last without further help.
         self.operates_at = None;
         for id in self.world.all() {
             self.world

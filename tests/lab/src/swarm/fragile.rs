@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use simulator::check::PLANNED_PANIC;
 use simulator::world::Program;
 
-/// What a node's service does on the faulty write.
+/// The way in which a node's service mishandles the faulty write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Flaw {
     /// Gets a wrong state, which differs from node to node. A replay of the write is correct.

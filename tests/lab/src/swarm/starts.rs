@@ -552,7 +552,7 @@ impl Phase<'_> {
     /// Stops some or all nodes while their logs may differ, and damages their files. Any of them
     /// may lose entries, and one that the group can spare may lose anything.
     fn damage_files(&mut self) {
-        // An only member has nobody to repair it from.
+        // A sole member has no peer to repair it.
         if self.launches.len() == 1 {
             if self.world.hosts() > 1 {
                 self.grow();

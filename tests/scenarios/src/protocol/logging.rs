@@ -1,4 +1,4 @@
-//! What the debug log says about a cluster. See docs/operations/operating.md#logs.
+//! The debug log of a cluster. See docs/operations/operating.md#logs.
 
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex};

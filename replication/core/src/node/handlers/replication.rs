@@ -310,8 +310,8 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, appen
     parts.follower.record_arrival(&append, is_full);
     append_entries(parts, from, append);
 
-    // This Append may have filled a gap. Whatever is still missing needs a timer, and those are set
-    // on the slow path.
+    // This Append may have filled a gap. Anything that is still missing needs a timer, and only the
+    // slow path sets those.
     if parts.follower.has_pending() || parts.bodies.missing_count() > 0 {
         retry_pending_appends(parts);
         parts.leave_fast_path();

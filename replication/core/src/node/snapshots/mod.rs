@@ -665,7 +665,8 @@ impl Snapshots {
         let was_holding = self.disk.requested_holds().any(|(id, _)| id == from);
         self.disk.set_hold(from, hold.after, now + lifetime);
 
-        let (node, peer) = (self.config.me.node(), from.node());
+        let node = self.config.me.node();
+        let peer = from.node();
         match (was_holding, hold.after) {
             (false, Some(index)) => tracing::debug!(%node, %peer, index, "asked to hold the log"),
             (true, None) => tracing::debug!(%node, %peer, "a member has released its hold"),

@@ -658,7 +658,7 @@ impl Intake {
         let queued = bodies.insert(cx.now, request.arrival, &request.head, body);
         if queued.is_none() {
             cx.counters().requests_refused_full += 1;
-            // A follower stays silent, because the leader may well have room. If so, the follower
+            // A follower stays silent, because the leader may still accept it. If so, the follower
             // fetches the body when the entry arrives.
             if cx.raft.is_leader() {
                 self.refuse(&request.head, cx.out);
