@@ -7,9 +7,9 @@
 //! With one global limit on that work, an attacker could use up the challenges that real members
 //! need. We therefore track the work for each sender's salt, in a fixed-size table. Replays can't
 //! lock out the real sender, because its new packets always have higher numbers.
-use std::hash::Hash;
+use std::hash::{Hash, Hasher};
 
-use ahash::RandomState;
+use siphasher::sip::SipHasher13;
 
 use crate::packet::{SaltId, Sealed, TrafficKey};
 use crate::salt::{SECOND, WallTime};
@@ -19,7 +19,9 @@ const MAX_FORWARDED_CHALLENGES_PER_S: u32 = 256;
 
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    hasher: RandomState,
+    /// Collisions decide which packets are challenged, so the hash must be the same in every build,
+    /// or a simulated run wouldn't replay. `ahash` changes its algorithm with the CPU's features.
+    hasher: SipHasher13,
     /// Direct-mapped: a collision overwrites the old entry.
     slots: Box<[Slot]>,
 }
@@ -44,15 +46,17 @@ pub(crate) struct CachedKey {
 }
 
 impl Attempts {
-    pub(crate) fn new(hash: RandomState, slots: usize) -> Self {
+    pub(crate) fn new(key: &[u8; 16], slots: usize) -> Self {
         Self {
-            hasher: hash,
+            hasher: SipHasher13::new_with_key(key),
             slots: std::iter::repeat_with(Slot::default).take(slots).collect(),
         }
     }
 
     fn slot(&mut self, item: impl Hash) -> (u64, &mut Slot) {
-        let hash = self.hasher.hash_one(item);
+        let mut hasher = self.hasher;
+        item.hash(&mut hasher);
+        let hash = hasher.finish();
         (hash, &mut self.slots[hash as usize % self.slots.len()])
     }
 
