@@ -476,6 +476,41 @@ fn a_candidate_stops_asking_for_votes_when_its_store_turns_out_stale() {
     assert_eq!(requests.hits(), asked);
 }
 
+/// A follower saves a pre-vote request, to answer it as soon as it suspects its leader too.
+#[test]
+fn a_saved_vote_request_is_not_answered_once_the_store_is_stale() {
+    let mut s = cluster();
+    let [leader, forgets, candidate] = s.cast();
+    let copy = s.host(forgets).volume().copy();
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(300 * MS);
+
+    s.node_mut(forgets).kill();
+    s.disk_mut(forgets).roll_back(copy);
+    let refusals = s.hold("refused").to(forgets);
+    s.node_mut(forgets).start();
+    s.run_for(100 * MS);
+
+    // The candidate suspects the leader a moment earlier.
+    s.lose("heartbeat|append").to(candidate);
+    let tick = s.config().node.timing.tick;
+    s.run_for(2 * tick);
+    s.lose("heartbeat|append").to(forgets);
+    let requests = s.watch("vote").to(forgets);
+    s.until("it has saved a request", |_| requests.hits() > 0);
+    s.run_for(MS / 10);
+    let follows = s.node(forgets).unwrap().consensus().leader();
+    assert_eq!(follows.map(|id| id.node().0), Some(leader));
+
+    s.release(&refusals);
+    s.until("it is refused", |world| {
+        world.node(forgets).unwrap().stale_store().is_some()
+    });
+    let replies = s.watch("vote_reply").from(forgets);
+    s.run_for(SECOND);
+    assert_eq!(replies.hits(), 0);
+}
+
 /// Delayed votes for a node's first process must not elect its second process in the same term,
 /// even though both have the same boot id.
 #[test]
