@@ -244,7 +244,6 @@ impl Checkers {
         self.same_log.on_start(node);
         self.read_only.forget_hash(node);
         self.replier_queue.on_start(node);
-        self.same_state.set_diverged(node, false);
     }
 
     pub(crate) fn snapshots(&self) -> &snapshots::Snapshots {
@@ -267,13 +266,6 @@ impl Checkers {
         if let SnapshotStoreWork::Read { id, .. } = work {
             self.snapshots.record_chunk_read(*id);
         }
-    }
-
-    pub(crate) fn check_dispatch(&self, node: &Node) -> Result {
-        if node.diverged_at().is_some() {
-            return self.same_state.check_diverged_work(node.me().node());
-        }
-        Ok(())
     }
 
     /// Records an entry scheduled for parallel execution, because workers may reply to it before
@@ -976,8 +968,6 @@ impl Checkers {
 
     /// Checks that an idle node's queues are within their limits.
     pub fn check_idle(&mut self, node: &Node) -> Result {
-        self.same_state
-            .set_diverged(node.me().node(), node.diverged_at().is_some());
         if self.mode == Mode::Unreplicated {
             Ok(())
         } else {

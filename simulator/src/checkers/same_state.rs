@@ -19,7 +19,6 @@ pub struct SameState {
     pub(super) exempt: BTreeSet<NodeId>,
     damaged: BTreeSet<NodeId>,
     pub(super) adopting: BTreeSet<NodeId>,
-    diverged_when_idle: BTreeSet<NodeId>,
 }
 
 impl SameState {
@@ -45,25 +44,6 @@ impl SameState {
     /// Records that a fault corrupted a node's state, directly or through a snapshot.
     pub fn mark_damaged(&mut self, node: NodeId) {
         self.damaged.insert(node);
-    }
-
-    /// Records whether an idle node knows that it has diverged.
-    pub fn set_diverged(&mut self, node: NodeId, is_diverged: bool) {
-        if is_diverged {
-            self.diverged_when_idle.insert(node);
-        } else {
-            self.diverged_when_idle.remove(&node);
-        }
-    }
-
-    /// Checks that a diverged node dispatches only work that it scheduled before it knew of the
-    /// divergence.
-    pub fn check_diverged_work(&self, node: NodeId) -> Result {
-        if self.diverged_when_idle.contains(&node) {
-            Err(Violation::DivergedWorks { node })
-        } else {
-            Ok(())
-        }
     }
 
     /// Checks that an injected fault explains why a node distrusts its state at `index`.

@@ -814,12 +814,6 @@ pub enum Violation {
     /// An operator command had the wrong effect on the settings.
     #[error("wrong settings: {what} (see docs/internals/protocol/upgrades.md#settings)")]
     WrongSettings { what: String },
-    /// A diverged node kept executing; see [`super::same_state`].
-    #[error(
-        "{node} dispatched work to its applier although it knows that it has diverged (see \
-         docs/internals/protocol/divergence.md#replicas-that-differ)"
-    )]
-    DivergedWorks { node: NodeId },
     /// A session started or ended at the wrong time, or its state is wrong.
     #[error(
         "wrong session state: {what} (see docs/internals/protocol/services.md#session-updates)"

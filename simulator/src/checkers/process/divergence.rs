@@ -15,7 +15,8 @@ use crate::checkers::violation::Result;
 pub struct Divergence {
     /// How far the node had executed when it last found that it had diverged.
     untrusted_below: LogIndex,
-    is_diverged: bool,
+    /// How often the node had diverged when it was last idle.
+    known_divergences: u64,
     /// Index of the last snapshot that the applier was told to install.
     installed: LogIndex,
     /// Index of the snapshot on disk at startup.
@@ -29,7 +30,7 @@ impl Divergence {
     pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
         Self {
             untrusted_below: 0,
-            is_diverged: false,
+            known_divergences: 0,
             installed: 0,
             loaded: stored.snapshot_index(),
             unchecked_until: stored
@@ -53,10 +54,16 @@ impl Divergence {
 
     /// Records the node's state once it has no more outputs, so that all later ones reflect it.
     pub fn on_idle(&mut self, node: &Node) {
-        let was_diverged = std::mem::replace(&mut self.is_diverged, node.diverged_at().is_some());
-        if self.is_diverged && !was_diverged {
+        if node.diverged_at().is_some() && !self.knew_of_divergence(node) {
             self.untrusted_below = node.applied();
         }
+        self.known_divergences = node.counters().states_diverged;
+    }
+
+    /// Whether the node has diverged, and knew that before it produced its current outputs. It can
+    /// be repaired and diverge again without being idle in between.
+    fn knew_of_divergence(&self, node: &Node) -> bool {
+        node.diverged_at().is_some() && node.counters().states_diverged == self.known_divergences
     }
 
     /// Checks that a snapshot or hash doesn't come from a state that the node has given up.
@@ -74,8 +81,15 @@ impl Divergence {
         require(is_current, node, rule, || format!("sent {message:?}"))
     }
 
-    /// Checks that no snapshot cuts short the comparison with another build.
+    /// Checks that a diverged state gets no work, and that no snapshot cuts short the comparison
+    /// with another build.
     pub fn check_work(&mut self, node: &Node, work: &Work) -> Result {
+        let rule = "a node that knows that it has diverged must not give work to its applier \
+                    (docs/internals/protocol/divergence.md#replicas-that-differ)";
+        require(!self.knew_of_divergence(node), node, rule, || {
+            format!("dispatched {work:?}")
+        })?;
+
         let Work::Install(info) = work else {
             return Ok(());
         };

@@ -884,7 +884,6 @@ impl Host {
 
             match output {
                 Output::Apply(work) => {
-                    drained.record_verdict(checkers.check_dispatch(process.node()));
                     let delay = match work {
                         Work::Install(_) => self
                             .volume

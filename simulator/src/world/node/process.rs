@@ -310,7 +310,12 @@ impl Process {
         due: Instant,
         drained: &mut DrainedOutputs,
     ) -> Output {
-        let refusals_before = self.node.counters().requests_refused_waited_too_long;
+        // A request expires by the leader's age limit, or by its client's deadline.
+        let expired_requests = |node: &Node| {
+            let counters = node.counters();
+            counters.requests_refused_waited_too_long + counters.requests_refused_abandoned
+        };
+        let expired_before = expired_requests(&self.node);
         self.node.leave_fast_path();
         let output = self.node.poll_output(now);
 
@@ -325,7 +330,7 @@ impl Process {
             Output::Persist(batch) => {
                 batch.compacted.is_some() && batch.records.is_empty() && batch.hard_state.is_none()
             }
-            _ => self.node.counters().requests_refused_waited_too_long > refusals_before,
+            _ => expired_requests(&self.node) > expired_before,
         };
         self.has_evicted = false;
 

@@ -84,6 +84,14 @@ impl Damage {
         self.effect
     }
 
+    /// Whether this makes the byte at `offset` unreadable.
+    pub(super) fn hides(&self, path: &Path, offset: usize) -> bool {
+        let page = |offset: usize| offset as u64 / PAGE;
+        self.effect == Effect::BadSector
+            && self.path == path
+            && page(self.offsets.start) == page(offset)
+    }
+
     pub(super) fn is_in_manifest(&self) -> bool {
         self.path.ends_with(MANIFEST)
     }

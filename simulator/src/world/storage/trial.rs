@@ -61,6 +61,8 @@ pub(super) struct Trial {
     expected: ExpectedStore,
     known_end: KnownEnd,
     segment_bytes: u64,
+    /// Whether the disk may still have damage from an earlier fault.
+    was_damaged: bool,
 }
 
 impl Trial {
@@ -70,6 +72,7 @@ impl Trial {
         mut expected: ExpectedStore,
         known_end: KnownEnd,
         segment_bytes: u64,
+        was_damaged: bool,
     ) -> Result<Self, String> {
         let (identity, stored, wal) = inspect(&intact, owner).map_err(|error| error.detail())?;
         expected.crashed_after(&stored);
@@ -82,6 +85,7 @@ impl Trial {
             expected,
             known_end,
             segment_bytes,
+            was_damaged,
         })
     }
 
@@ -218,20 +222,26 @@ impl Trial {
             return false;
         }
         if has_old_manifest {
-            // On its own, it can't hide the later batches.
-            return damage.len() > 1;
+            // On its own, it can't hide the later batches. That takes other damage, such as to the
+            // header of a segment that it doesn't list, which may also stem from an earlier fault.
+            return damage.len() > 1 || self.was_damaged;
         }
-        loaded.number >= self.known_end.in_manifest && self.has_lost_end(damaged)
+        loaded.number >= self.known_end.in_manifest && self.has_lost_end(damaged, damage)
     }
 
     /// Whether the last segment is damaged, and nothing after its last batch vouches for that.
-    fn has_lost_end(&self, damaged: &SimulatedDisk) -> bool {
+    fn has_lost_end(&self, damaged: &SimulatedDisk, damage: &[Damage]) -> bool {
         let Some((path, marker)) = self.wal.locate_vote(self.stored.hard_state).pop() else {
             return false;
         };
         let end = marker.start as usize;
         let before = self.intact.read(&path).unwrap_or_default();
         let after = damaged.read(&path).unwrap_or_default();
+        // The store must refuse an unreadable end. It can't tell that it is the end, though, if a
+        // misplaced copy of earlier batches lies beyond it.
+        if damage.iter().any(|one| one.hides(&path, end)) && before.get(end..) != after.get(end..) {
+            return true;
+        }
         before.get(..end) != after.get(..end)
             && (!self.known_end.has_marker || before.get(end..) != after.get(end..))
     }
