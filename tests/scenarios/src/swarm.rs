@@ -136,6 +136,14 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
+        // False alarm: a replica was repaired and diverged again before it was idle.
+        884_714_737_718,
+        // False alarm: an older manifest met a segment header that an earlier fault had damaged.
+        18_442_249_076_829_451_352,
+        // False alarm: the end of a WAL was unreadable, and a copy of earlier batches followed it.
+        18_442_242_198_704_001_870,
+        // The operator chose the leader's state while a majority's hashes were only late.
+        18_442_246_774_589_258_238,
         // A store with a damaged segment header and a misplaced marker loaded only once.
         18_442_245_293_334_300_117,
         // False alarm: a manifest from a time with durability `os` made a power loss look like a

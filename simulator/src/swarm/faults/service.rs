@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use hovercraft_core::MemberId;
 use hovercraft_core::applier::Applier;
 
 use crate::World;
@@ -51,7 +52,9 @@ impl ServiceFaults {
                 .command(|node, now| node.skip_entry(now, halt.index, halt.position));
         }
 
-        if self.damaged.is_some() && replicas_differ(world) {
+        // A dispute also arises while the hashes of a majority are only late. The runbook says to
+        // wait for those, because they could outvote the leader after the others have deferred.
+        if self.damaged.is_some() && replicas_differ(world) && !has_majority(world) {
             // A no-op unless the node reports a dispute.
             for id in world.running() {
                 world.node_mut(id).accept_state_of_leader();
@@ -82,4 +85,15 @@ fn replicas_differ(world: &World) -> bool {
         .map(Observed::is_damaged)
         .collect();
     states.len() > 1
+}
+
+/// Whether a quorum of the replicas has the same state.
+fn has_majority(world: &World) -> bool {
+    let Some(members) = world.nodes().members() else {
+        return false;
+    };
+    let is_damaged = |id: MemberId| world.applier(id.node().0).map(Observed::is_damaged);
+    [false, true]
+        .into_iter()
+        .any(|state| members.is_quorum(|id| is_damaged(id) == Some(state)))
 }

@@ -5,10 +5,11 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
+use hovercraft_core::node::NotReady;
 use hovercraft_core::{Context, Reply, StateMachine};
 use lab::Scenario;
 use simulator::Registers;
-use simulator::registers::Request::Add;
+use simulator::registers::Request::{Add, Get};
 use simulator::world::Program;
 
 use crate::common::{Hooked, Hooks, MS, SECOND};
@@ -204,6 +205,46 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
     assert_eq!(
         [leader, one, two].map(|id| s.counters(id).states_repaired),
         [0, 1, 1]
+    );
+}
+
+/// The followers give up their state for the leader's, and their late hashes then outvote it.
+#[test]
+fn a_recovery_helps_if_the_chosen_state_is_outvoted() {
+    let mut s = Scenario::cluster(3).clients(2).of(Hooked::<Buggy>::default);
+    let all @ [leader, one, two] = s.cast::<3>();
+    let late = [
+        s.lose("state_hash").from(two),
+        s.lose("state_hash").from(one).to(two),
+        s.lose("snapshot_fetch"),
+    ];
+    damage(&mut s, &[leader]);
+    s.run_for(3 * SECOND);
+    for id in [one, two] {
+        s.node_mut(id).accept_state_of_leader();
+        until_diverged(&mut s, id);
+    }
+
+    s.stop(&late[0]);
+    until_diverged(&mut s, leader);
+    for rule in &late[1..] {
+        s.stop(rule);
+    }
+    s.run_for(15 * SECOND);
+    for id in all {
+        assert_eq!(s.node(id).unwrap().not_ready(), Some(NotReady::Diverged));
+    }
+
+    for id in [leader, two] {
+        s.node_mut(id).kill();
+    }
+    s.run_for(SECOND);
+    s.cluster_mut().begin_recovery(one);
+    s.node_mut(one).recover().unwrap();
+    // A recovery ends all sessions, so use a client that has had none.
+    assert_eq!(
+        [1, DAMAGED].map(|register| s.client(1).value(Get(register))),
+        [1, 0]
     );
 }
 
