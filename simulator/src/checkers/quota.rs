@@ -1,10 +1,10 @@
 //! Over quota, exactly the writes that the service disallows are refused, and no replica executes
-//! them.
+//! them. A retry whose idempotency key is known gets the first reply instead.
 //!
 //! See docs/internals/protocol/upgrades.md#quota.
 
-use hovercraft_core::Node;
 use hovercraft_core::applier::{Applier, Committed, Effect};
+use hovercraft_core::{Node, QueryContext, Reply};
 
 use super::violation::{Result, Violation};
 
@@ -29,8 +29,17 @@ pub(super) fn check_applied(
     let is_allowed = entry.read_only
         || applier.service().quota_filter()(applier.settings().service_version(), body);
 
+    let has_first_reply = || {
+        let context = QueryContext::at(*index).with_client_key(entry.request.key);
+        let mut reply = Reply::new(usize::MAX);
+        applier.service().repeat_reply(body, &context, &mut reply)
+    };
+
     let rule = if is_refused && effect == Effect::Wrote {
         "a replica must not execute a write that the leader refused \
+         (docs/internals/protocol/upgrades.md#quota)"
+    } else if is_refused && effect == Effect::Refused && has_first_reply() {
+        "the quota must not refuse the retry of a write that was executed \
          (docs/internals/protocol/upgrades.md#quota)"
     } else if has_ordered && is_refused == is_allowed {
         "the quota must refuse exactly the writes that the service disallows \

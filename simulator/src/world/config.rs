@@ -4,13 +4,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::provisional_cluster_id;
+use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{GroupId, Membership, NodeConfig};
 use hovercraft_multicast::aggregator::{AggregatorConfig, GroupConfig};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::RouterConfig;
-use r2p2::client::ClientConfig;
+use r2p2::client::{ClientConfig, Route};
 use rand::Rng;
 
 use super::node::exits::ExitDetectionConfig;
@@ -175,6 +176,18 @@ impl WorldConfig {
             collect: false,
             recording: None,
         }
+    }
+
+    /// Adds a gateway, and configures the clients as real ones are for it.
+    pub fn set_gateway(&mut self, gateway: GatewayConfig) {
+        self.gateway = Some(gateway);
+        self.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
+        self.send_through_frontend();
+    }
+
+    pub(crate) fn send_through_frontend(&mut self) {
+        self.client.fan_out = Route::Group;
+        self.client.packet_max -= r2p2::FORWARDED_LEN;
     }
 
     /// The number of hosts, including spares.

@@ -2,10 +2,8 @@ use std::fmt;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::client::GATEWAY_BYPASS_TIMEOUTS;
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::{Choice, RouterConfig};
-use r2p2::client::Route;
 use r2p2::wire::Policy;
 
 use super::cluster::is_routed;
@@ -75,15 +73,10 @@ impl FrontendOptions {
             config.router = Some(router.clone());
             config.client.policy = Some(Policy::LoadBalanced);
             config.client.timeout = ROUTED_TIMEOUT;
+            config.send_through_frontend();
         } else if let Some(gateway) = &self.gateway {
-            config.gateway = Some(gateway.clone());
-            config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
-        } else {
-            return;
+            config.set_gateway(gateway.clone());
         }
-
-        config.client.fan_out = Route::Group;
-        config.client.packet_max -= r2p2::FORWARDED_LEN;
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, mode: Mode) -> fmt::Result {

@@ -431,17 +431,24 @@ fn forge_for_node(
             is_counted = false;
             "a damaged chunk of a snapshot"
         }
-        21 if node.consensus().term() > 1
-            && matches!(
-                message,
-                Message::CommitNotice(_)
-                    | Message::ReadRound(_)
-                    | Message::ReadAck(_)
-                    | Message::Armed(_)
-                    | Message::AggCommit(_)
-            ) =>
-        {
+        21 if node.consensus().term() > 1 => {
             envelope.term = node.consensus().term() - 1;
+            match &mut message {
+                Message::CommitNotice(_)
+                | Message::ReadRound(_)
+                | Message::ReadAck(_)
+                | Message::Armed(_)
+                | Message::AggCommit(_) => {}
+                // Raft expects these to arrive late, so they're ignored without being counted.
+                Message::Heartbeat(_) | Message::AppendAck(_) | Message::VoteReply(_) => {
+                    is_counted = false;
+                }
+                Message::Append(append) => {
+                    append.entries_term = append.entries_term.min(envelope.term);
+                    is_counted = false;
+                }
+                _ => return None,
+            }
             "an earlier term"
         }
         22 if is_from_node
@@ -681,6 +688,8 @@ fn protected_state(node: &Node) -> [u64; 15] {
     let consensus = node.consensus();
     let counters = node.counters();
     let hard_state = consensus.hard_state();
+    let members = consensus.membership().members.keys();
+    let match_indexes = members.filter_map(|id| consensus.peer_progress(*id));
     [
         hard_state.term,
         hard_state.vote.map_or(0, MemberId::raft),
@@ -690,7 +699,7 @@ fn protected_state(node: &Node) -> [u64; 15] {
         consensus.commit(),
         consensus.verified(),
         node.unordered().len() as u64,
-        counters.acks_received - counters.acks_ignored_beyond_log,
+        match_indexes.map(|(matched, _)| matched).sum(),
         counters.snapshot_chunks_received,
         counters.aggregator_arms_confirmed,
         counters

@@ -28,7 +28,7 @@ const LOGS: usize = 8;
 /// A feature's name on the command line, and the function that disables it.
 type Feature = (&'static str, fn(&mut Phases));
 
-/// The first four also apply to the standard phases.
+/// The first five also apply to the standard phases.
 const FEATURES: &[Feature] = &[
     ("power-losses", |phases| {
         if let Some(starts) = &mut phases.starts {
@@ -43,6 +43,11 @@ const FEATURES: &[Feature] = &[
     ("distance", |phases| {
         if let Some(overload) = &mut phases.overload {
             overload.remove_distances();
+        }
+    }),
+    ("gateway", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.has_gateway = false;
         }
     }),
     ("archives", |phases| {

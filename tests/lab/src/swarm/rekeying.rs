@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_core::client::{Class, GATEWAY_BYPASS_TIMEOUTS, Outcome};
+use hovercraft_core::client::{Class, Outcome};
 use hovercraft_core::{LogIndex, Mode};
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Route;
@@ -106,10 +106,7 @@ impl Rekeying {
             options.cluster.mode
         };
         if self.has_gateway {
-            config.gateway = Some(GatewayConfig::default());
-            config.client.unicast_after = GATEWAY_BYPASS_TIMEOUTS;
-            config.client.fan_out = Route::Group;
-            config.client.packet_max -= r2p2::FORWARDED_LEN;
+            config.set_gateway(GatewayConfig::default());
         } else if !config.node.mode.is_spread() {
             config.client.fan_out = Route::Sticky;
         }

@@ -2,6 +2,7 @@
 //! docs/internals/protocol/snapshots.md#tables.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use hovercraft_core::Context;
 use hovercraft_core::table::{MigratingTable, Table};
@@ -93,26 +94,41 @@ fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>)
     }
 
     let timers = context.effects().timers.clone();
+    let events = context.effects().messages.clone();
     _ = context.transaction(table, |table, context| {
         table.put(&first, &choice);
-        _ = context.transaction(table, |table, _| {
+        _ = context.transaction(table, |table, context| {
             table.delete(&second);
             table.put(&first, &!choice);
+            // `Reminders` owns the timers, so only changes that will be rolled back may touch them.
+            if inner.is_err() || outer.is_err() {
+                change_effects(choice >> 42, context);
+            }
             inner
         });
         table.delete(&third);
-        // `Reminders` owns the timers, so only a transaction that rolls back may touch them.
-        if outer.is_err()
-            && let Some((_, id)) = timers.iter().next()
-        {
-            context.cancel_timer(id);
+        if outer.is_err() {
+            change_effects(choice >> 48, context);
         }
         outer
     });
+    let effects = context.effects();
     assert!(
-        table.range(..).eq(expected) && context.effects().timers == timers,
+        table.range(..).eq(expected) && effects.timers == timers && effects.messages == events,
         "a transaction is not atomic"
     );
+}
+
+/// Sets, moves or cancels a timer, or sends an event.
+fn change_effects(choice: u64, context: &mut Context<'_>) {
+    let pending = context.effects().timers.iter().next().map(|(_, id)| id);
+    let at = context.now() + Duration::from_millis(choice % 16);
+    match (choice % 4, pending, context.client()) {
+        (0, Some(id), _) => _ = context.cancel_timer(id),
+        (1, Some(id), _) => _ = context.set_timer(id, at),
+        (2, _, Some(client)) => context.send_bytes(client, choice.to_be_bytes().to_vec()),
+        _ => _ = context.set_timer(choice % KEYS, at),
+    }
 }
 
 /// Changes rows during a migration, whose first step is in a transaction that may fail, and checks

@@ -25,6 +25,7 @@ use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId, Position, UnixTime};
+use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_simulated_disk::{Loss, SimulatedDisk};
 use hovercraft_storage::backups::{Backup, choose};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
@@ -88,6 +89,8 @@ pub struct Timelines {
     pub restores_late: bool,
     /// Whether one archiver follows all timelines.
     pub archives: bool,
+    /// Whether the clients use a gateway, which outlives the clusters.
+    pub has_gateway: bool,
     /// Probability of each of loss, duplication and reordering during the faults.
     pub loss: f64,
 }
@@ -106,6 +109,7 @@ impl Timelines {
             ends_behind: draw.chance("late clocks", 0.3),
             restores_late: draw.chance("late restores", 0.3),
             archives: draw.chance("archived timelines", 0.4),
+            has_gateway: draw.chance("gateway of timelines", 0.3),
             loss: draw.share("loss of histories", 0.1),
         })
     }
@@ -133,6 +137,8 @@ impl Timelines {
         if options.cluster.mode == Mode::Raft {
             config.node.mode = Mode::Raft;
             config.client.fan_out = Route::Sticky;
+        } else if self.has_gateway {
+            config.set_gateway(GatewayConfig::default());
         }
         config.client.needs_cluster = true;
         config.client.timeout = UNLIMITED;
@@ -164,13 +170,14 @@ impl fmt::Display for Timelines {
             ends_behind,
             restores_late,
             archives,
+            has_gateway,
             loss,
         } = self;
         write!(
             f,
             "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks \
              {begins_ahead}, late clocks {ends_behind}, late restores {restores_late}, archives \
-             {archives}, loss {:.1}%",
+             {archives}, gateway {has_gateway}, loss {:.1}%",
             loss * 100.0
         )
     }
@@ -328,6 +335,11 @@ impl<'a> Phase<'a> {
             .world
             .node(self.nodes[0])
             .map_or(ClusterId::UNKNOWN, Node::cluster);
+        // Clients bypass a gateway that ignores them, so their replies say nothing about it.
+        self.until("the gateway does not find the cluster", |phase| {
+            let gateway = phase.world.gateway();
+            gateway.is_none_or(|gateway| gateway.cluster() == phase.cluster.0)
+        })?;
         let executed = self.world.node(self.nodes[0]).map_or(0, Node::applied);
         self.until("the archive does not catch up", |phase| {
             phase
