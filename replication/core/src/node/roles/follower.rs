@@ -1146,12 +1146,9 @@ fn has_body(item: &AppendEntry, index: LogIndex, raft: &Consensus, bodies: &Bodi
 ///
 /// After a service panic, the log may fill up before the decision to skip the entry commits. That
 /// decision needs only settings entries, membership entries and the first entry of a term, so these
-/// are exempt from the limit.
+/// are exempt from the limit. That holds after a gap too, because a new leader's probe must be
+/// rejected before the leader sends the entries that are missing.
 fn count_accepted_when_full(append: &Append, log: &Log) -> usize {
-    if append.prev > log.last() {
-        return 0;
-    }
-
     let is_exempt = |(item, index): &(&AppendEntry, LogIndex)| {
         let starts_term = *index == append.prev + 1 && append.prev_term != append.entries_term;
         let is_change = matches!(item.entry.kind, EntryKind::Settings | EntryKind::Membership);

@@ -15,6 +15,7 @@ use lab::Scenario;
 use lab::overload::{self, Experiment, Pace};
 use prerequisites::sample;
 use r2p2::client::Outcome;
+use simulator::world::NodeThread;
 use simulator::{NetworkConfig, Party, WorldConfig};
 
 use crate::common::{MS, last};
@@ -808,4 +809,36 @@ fn nine_with_deaf_followers() -> (Scenario, u16, [u16; 8]) {
         s.lose("request").to(id);
     }
     (s, leader, followers)
+}
+
+/// A new leader's probe starts at the end of its own log. It backs up only when a follower rejects
+/// the probe, so a follower must do that even if its log is full.
+#[test]
+fn a_follower_with_a_full_log_accepts_the_terms_that_it_has_missed() {
+    let setup = Scenario::cluster(3).with(|config| {
+        config.node.limits.retention.entries_max = 4;
+        config.node.limits.window_entries_max = 4;
+    });
+    let mut s = setup.registers();
+    let [first, second, full] = s.cast();
+    s.add(1, 1);
+    s.converge();
+
+    s.node_mut(full).set_hangs(NodeThread::Service, true);
+    for _ in 0..4 {
+        s.add(1, 1);
+    }
+    s.run_for(50 * MS);
+    assert_eq!(s.commit(full), s.last(first));
+
+    let appends = s.lose("append").to(full);
+    for leader in [second, first] {
+        s.cluster_mut().request_transfer(Some(leader)).unwrap();
+        s.run_for(100 * MS);
+        assert_eq!(s.leader(), Some(leader));
+    }
+
+    s.stop(&appends);
+    s.run_for(500 * MS);
+    assert_eq!(s.last(full), s.last(first));
 }
