@@ -531,7 +531,8 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
 
 fn has_blocked_work(parts: &Parts) -> bool {
     parts.leader.as_ref().is_some_and(|leader| {
-        leader.pending_requests() > 0 || leader.read_indexes().awaits_entry(parts.raft())
+        let reads = leader.read_indexes();
+        leader.pending_requests() > 0 || reads.awaits_entry(parts.raft()) || reads.awaits_quorum()
     })
 }
 

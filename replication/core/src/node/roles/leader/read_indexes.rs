@@ -245,6 +245,11 @@ impl ReadIndexes {
         }
     }
 
+    /// Whether queries need a round that hasn't started, because no quorum has been heard lately.
+    pub(crate) fn awaits_quorum(&self) -> bool {
+        self.round_deadline.is_none() && self.needs_round()
+    }
+
     pub(crate) fn awaits_entry(&self, raft: &Consensus) -> bool {
         self.highest_read_index > raft.log().last()
     }
