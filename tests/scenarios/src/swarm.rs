@@ -142,6 +142,14 @@ fn recent_seeds_are_clean() {
         18_442_249_076_829_451_352,
         // False alarm: the end of a WAL was unreadable, and a copy of earlier batches followed it.
         18_442_242_198_704_001_870,
+        // An acknowledgement restored a leader's quorum, but its reads waited for the next tick.
+        833_574_729_795,
+        // False alarm: an idempotent retry was answered over quota, after a migration.
+        482_750_979_378,
+        // False alarm: segments of a quarter page filled a small disk.
+        468_057_378_499,
+        // False alarm: a batch lay beyond a high-water mark whose last write the disk had lost.
+        908_996_541_850,
         // The operator chose the leader's state while a majority's hashes were only late.
         18_442_246_774_589_258_238,
         // A store with a damaged segment header and a misplaced marker loaded only once.

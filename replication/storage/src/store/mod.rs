@@ -130,6 +130,8 @@ struct WalEnd {
     is_torn: bool,
     /// Bytes after the last batch to zero, since they may hold dropped batches.
     bytes_to_zero: u64,
+    /// How far the search for later batches went.
+    high_water: u64,
     /// First batch that the manifest doesn't record as persisted.
     manifest_persisted_before: u64,
     unlisted_segments: Vec<u64>,
@@ -471,6 +473,7 @@ impl DiskStorage {
             offset: end,
             is_torn: (has_record_header && has_invalid_record) || has_dropped_batch,
             bytes_to_zero,
+            high_water: remainder.high_water,
             manifest_persisted_before: safe,
             unlisted_segments: unlisted,
             has_bookmark: bookmarked.is_some(),
@@ -699,6 +702,7 @@ impl DiskStorage {
             offset,
             is_torn,
             bytes_to_zero,
+            high_water,
             manifest_persisted_before,
             unlisted_segments,
             has_bookmark,
@@ -757,8 +761,9 @@ impl DiskStorage {
             bytes_to_zero,
             &self.config,
         )?;
+        // If the disk has lost a write of the high-water mark, nothing tells us to look beyond it.
         verify!(
-            self.has_batch_from(offset, salt) != Ok(true),
+            self.has_batch_in(offset..high_water, salt) != Ok(true),
             "no batch from an earlier process remains after the end"
         );
 
@@ -804,13 +809,13 @@ impl DiskStorage {
         }
     }
 
-    /// Whether the last segment holds a batch that we haven't loaded, at or after `at`.
-    fn has_batch_from(&self, at: u64, salt: u64) -> Result<bool, StorageError> {
+    /// Whether the last segment holds a batch that we haven't loaded at these offsets.
+    fn has_batch_in(&self, offsets: Range<u64>, salt: u64) -> Result<bool, StorageError> {
         let mut cursor = Cursor::open(
             self.files(),
             &self.path,
             self.current_segment_number,
-            at..u64::MAX,
+            offsets,
         )?;
         while let Some(record) = cursor.find_next_record(salt)? {
             if record.number.wrapping_add(1) > self.next_batch {
@@ -1455,6 +1460,8 @@ struct Remainder {
     claimed_persisted_before: u64,
     /// One past the highest batch number, or 0 if there are no batches.
     batches_end: u64,
+    /// The offset at which the scan stopped.
+    high_water: u64,
 }
 
 /// Scans the records after `replay_end`, up to the high-water mark.
@@ -1464,11 +1471,10 @@ fn scan_remainder(
     replay_end: u64,
 ) -> Result<Remainder, StorageError> {
     // A mark before `replay_end` is stale, because the disk lost its later values.
-    if let Some(mark) = high_water::read(cursor.file(), salt)
-        && !guard!("wal-high-water-before-end", mark < replay_end)
-    {
-        cursor.limit_to(mark);
-    }
+    let high_water = high_water::read(cursor.file(), salt)
+        .filter(|mark| !guard!("wal-high-water-before-end", *mark < replay_end))
+        .unwrap_or(u64::MAX);
+    cursor.limit_to(high_water);
 
     let mut claimed_persisted_before = 0;
     let mut batches_end = 0;
@@ -1480,6 +1486,7 @@ fn scan_remainder(
     Ok(Remainder {
         claimed_persisted_before,
         batches_end,
+        high_water,
     })
 }
 

@@ -89,9 +89,8 @@ fn replicas_differ(world: &World) -> bool {
 
 /// Whether a quorum of the replicas has the same state.
 fn has_majority(world: &World) -> bool {
-    let Some(members) = world.nodes().members() else {
-        return false;
-    };
+    // There may be no leader to ask.
+    let members = world.checkers().newest_membership();
     let is_damaged = |id: MemberId| world.applier(id.node().0).map(Observed::is_damaged);
     [false, true]
         .into_iter()

@@ -1,5 +1,7 @@
 use std::fmt;
 
+use hovercraft_core::file_system::PAGE;
+
 use super::random::Sampler;
 use super::service::ServiceOptions;
 use crate::WorldConfig;
@@ -70,6 +72,9 @@ impl DiskOptions {
         config.node.durable = self.is_durable();
         if self.storage.is_small && self.is_durable() {
             config.node.limits = config.node.limits.within_disk(SMALL_DISK);
+            // A file takes at least a page, so smaller segments would multiply the WAL's size. Real
+            // ones are far larger.
+            config.storage.segment_bytes = self.storage.segment_bytes.max(PAGE);
         }
     }
 

@@ -396,6 +396,11 @@ impl Executed {
         }
     }
 
+    /// Returns whether a replica answered `request` through its idempotency key alone.
+    pub(crate) fn was_repeated(&self, request: &Bytes) -> bool {
+        self.repetitions.iter().any(|(other, _)| other == request)
+    }
+
     /// Returns whether a replica gave `answer` through the idempotency key. Unless it's an error,
     /// an execution must have produced it too.
     pub(crate) fn has_repeated(&self, request: &Bytes, answer: &CallResult) -> bool {

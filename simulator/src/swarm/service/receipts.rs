@@ -36,6 +36,9 @@ pub(super) fn find_broken_promise(
         } = write.receipt?;
         let index = log.indices(&write.request).next();
         let problem = match executed {
+            // Over quota, a retry never reaches the service. After a migration, the first attempt
+            // also has other bytes. The judge checks such a reply.
+            Answer::Yes if index.is_none() && log.was_repeated(&write.request) => return None,
             Answer::Yes if index.is_none_or(|index| index > position) => {
                 format!("was told that it had been executed by index {position}")
             }
