@@ -479,13 +479,16 @@ impl Follower {
         let snapshot_index = execution.installing().unwrap_or(0);
         let backlog = raft.commit() - execution.applied().max(snapshot_index);
         let entries_max = limits.retention.entries_max.max(limits.window_entries_max) as u64;
-        let mut bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max);
-
-        // After a panic, the decision to skip the entry comes after the leader's entire window, so
-        // all of that must fit. See docs/internals/protocol/divergence.md#panics.
-        if execution.halted_at().is_none() {
-            bytes_max = bytes_max.min(limits.backlog_bytes_max);
-        }
+        let bytes_max = if execution.halted_at().is_some() {
+            // After a panic, the decision to skip the entry comes after the leader's entire window,
+            // and after ticks that the window's bytes don't hold back. All of that must fit. See
+            // docs/internals/protocol/divergence.md#panics.
+            let retained = limits.retention.bytes_max;
+            retained.saturating_add(limits.window_bytes_max)
+        } else {
+            let bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max);
+            bytes_max.min(limits.backlog_bytes_max)
+        };
 
         backlog >= entries_max || (backlog > 0 && log.bytes_after(execution.applied()) >= bytes_max)
     }

@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::Class;
 use hovercraft_core::applier::{LocalAnswer, LocalQuery, LocalReadError, Unavailable};
 use hovercraft_core::node::LOCAL_READS_MAX;
 use hovercraft_core::{ClusterId, Context, Position, Reply, StateMachine};
@@ -185,6 +186,47 @@ fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
     s.client(0).end(1);
     s.converge();
     assert_eq!(read(&mut s, node), Ok(1));
+}
+
+/// The decision to skip comes after the leader's full window, and after any ticks that follow it.
+#[test]
+fn a_skip_commits_behind_a_window_that_is_full_of_bytes() {
+    const BYTES: usize = 20_000;
+    let setup = Scenario::cluster(3).clients(2).durable().with(|config| {
+        config.may_halt = true;
+        config.node.limits.retention.bytes_max = BYTES;
+        config.node.limits.window_bytes_max = BYTES;
+        config.client.session_expiry = Some(6 * SECOND);
+        config.client.timeout = 100 * SECOND;
+    });
+    let mut s = setup.of(Hooked::<Faulty>::default);
+    let [leader, ..] = warm_up(&mut s);
+    s.client(1).value(Get(1));
+
+    s.client(0).begin(POISON);
+    s.run_for(SECOND / 10);
+    let mut large = Set(2, 1).encode().to_vec();
+    large.resize(1_000, 0);
+    for _ in 0..30 {
+        s.client_mut(0).submit(Class::Write, large.clone());
+        s.run_for(SECOND / 100);
+    }
+    let ticks = s.counters(leader).tick_entries_proposed;
+    s.until("a keep-alive is in the log", |world| {
+        world.node(leader).unwrap().counters().tick_entries_proposed > ticks
+    });
+
+    let index = s.applier(leader).unwrap().halted().unwrap();
+    s.repeat("the entry is skipped", |world| {
+        world
+            .cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 0))
+            .map(Some)
+    });
+    s.until("the decision is committed", |world| {
+        let consensus = world.node(leader).unwrap().consensus();
+        !consensus.committed_settings().skipped.is_empty()
+    });
 }
 
 /// A direct read's slot is normally freed when the applier reports it, but a halted applier
