@@ -480,6 +480,12 @@ impl Node {
                 parts.leave_fast_path();
                 parts.process_raft_output();
             }
+            // New messages are now ignored, and so must be those that we have saved for later.
+            (Received::StaleStore, _) => {
+                parts.follower.drop_pending();
+                parts.election.drop_early_pre_votes();
+                parts.leave_fast_path();
+            }
             (Received::Nothing | Received::PeerHelloAck, _) => parts.leave_fast_path(),
             (Received::Own, _) => {}
         }

@@ -24,14 +24,10 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
 }
 
 pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
-    let mut rejected =
+    let rejected =
         parts
             .election
             .suspect_leader(parts.now, reason, &mut parts.replica, &mut parts.out);
-    // The store may have turned out stale since these requests arrived.
-    if parts.peers.stale_store().is_some() {
-        rejected.clear();
-    }
     // Answer before campaigning. A follower that noticed the failure a moment earlier is already
     // collecting pre-votes, and should win rather than meet a rival.
     for (from, term, vote) in rejected {

@@ -92,6 +92,8 @@ pub(super) enum Received {
     /// May have revealed a new membership or address, so the roster may need updating.
     RosterUpdate,
     PeerHelloAck,
+    /// A member has refused this process, whose store is stale.
+    StaleStore,
     Aggregator(Term, Message),
     Member(MemberId, Term, Message),
 }
@@ -557,7 +559,12 @@ impl Peers {
             }
             Message::Probe(padding) => cx.out.send(from.node(), 0, &Message::Probed(padding)),
             Message::Probed(padding) => self.path_mtu.handle_probed(from.node(), padding),
-            Message::Refused(refused) => self.handle_refusal(from, refused, cx),
+            Message::Refused(refused) => {
+                self.handle_refusal(from, refused, cx);
+                if self.stale_store().is_some() {
+                    return Received::StaleStore;
+                }
+            }
             Message::MembersQuery(_) => {
                 self.send_members(from.node(), cx);
                 self.peer_hellos.queue_ack(from);

@@ -330,6 +330,10 @@ impl Election {
             .collect()
     }
 
+    pub(crate) fn drop_early_pre_votes(&mut self) {
+        self.early_pre_votes.clear();
+    }
+
     pub(crate) fn suspected_leader(&self) -> Option<MemberId> {
         match self.leader {
             Some(leader) if self.is_suspected => Some(leader.id),

@@ -245,7 +245,7 @@ impl ReadIndexes {
         }
     }
 
-    /// Whether queries need a round that hasn't started, because no quorum has been heard lately.
+    /// Whether queries need a round that hasn't started, because no quorum was heard recently.
     pub(crate) fn awaits_quorum(&self) -> bool {
         self.round_deadline.is_none() && self.needs_round()
     }
