@@ -311,14 +311,7 @@ impl Drive {
         };
         let expected = self.acknowledged.clone();
         let segment_bytes = self.config.segment_bytes;
-        Trial::new(
-            intact,
-            self.owner,
-            expected,
-            known_end,
-            segment_bytes,
-            self.was_damaged,
-        )
+        Trial::new(intact, self.owner, expected, known_end, segment_bytes)
     }
 
     /// Call this when the store goes back in time. It then reuses batch numbers, so mixing in files

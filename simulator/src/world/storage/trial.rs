@@ -61,8 +61,6 @@ pub(super) struct Trial {
     expected: ExpectedStore,
     known_end: KnownEnd,
     segment_bytes: u64,
-    /// Whether the disk may still have damage from an earlier fault.
-    was_damaged: bool,
 }
 
 impl Trial {
@@ -72,7 +70,6 @@ impl Trial {
         mut expected: ExpectedStore,
         known_end: KnownEnd,
         segment_bytes: u64,
-        was_damaged: bool,
     ) -> Result<Self, String> {
         let (identity, stored, wal) = inspect(&intact, owner).map_err(|error| error.detail())?;
         expected.crashed_after(&stored);
@@ -85,7 +82,6 @@ impl Trial {
             expected,
             known_end,
             segment_bytes,
-            was_damaged,
         })
     }
 
@@ -224,7 +220,7 @@ impl Trial {
         if has_old_manifest {
             // On its own, it can't hide the later batches. That takes other damage, such as to the
             // header of a segment that it doesn't list, which may also stem from an earlier fault.
-            return damage.len() > 1 || self.was_damaged;
+            return damage.len() > 1 || self.wal.has_lost_last_header();
         }
         loaded.number >= self.known_end.in_manifest && self.has_lost_end(damaged, damage)
     }
@@ -239,7 +235,11 @@ impl Trial {
         let after = damaged.read(&path).unwrap_or_default();
         // The store must refuse an unreadable end. It can't tell that it is the end, though, if a
         // misplaced copy of earlier batches lies beyond it.
-        if damage.iter().any(|one| one.hides(&path, end)) && before.get(end..) != after.get(end..) {
+        let is_unreadable = damage.iter().any(|one| one.hides(&path, end));
+        let has_copy = damage
+            .iter()
+            .any(|one| one.effect() == Effect::RepeatedWrite);
+        if is_unreadable && has_copy && before.get(end..) != after.get(end..) {
             return true;
         }
         before.get(..end) != after.get(..end)
