@@ -201,6 +201,22 @@ fn the_state_within_a_bundle_belongs_to_no_index() {
 }
 
 #[test]
+fn an_evicted_reply_within_a_bundle_names_the_bundles_index() {
+    let mut group = Group::with(|config| config.settings.sessions.cache_bytes_max = 0);
+    group.open();
+    let mut rest = group.bundle(1, &[(1, "append a"), (2, "append b")]);
+    let is_done = group.nodes[0].apply(&mut rest, &mut |_, _| (), &mut |_, _, _| false);
+    assert_eq!((is_done, group.nodes[0].applied()), (Ok(false), 1));
+
+    let (write, _) = group.request(1, Some((1, 1, 1)), "append a");
+    let again = only(group.resend_reply(1, &write.request).1).extensions;
+    assert_eq!(
+        (again.status, again.entry_index),
+        (Some(ReplyStatus::ReplyGone), Some(rest.index))
+    );
+}
+
+#[test]
 fn a_decision_skips_only_the_operation_that_has_panicked() {
     let mut group = opened();
     let snapshot = group.nodes[0].snapshot();
