@@ -61,6 +61,11 @@ impl IdVerifier {
         Self { info, hasher }
     }
 
+    /// The id that the chunks must add up to.
+    pub fn id(&self) -> u64 {
+        self.info.id
+    }
+
     /// Adds the checksum of the next chunk. The caller verifies the chunk's bytes.
     pub fn add(&mut self, checksum: u64) {
         self.hasher.add(checksum);

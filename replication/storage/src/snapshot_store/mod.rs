@@ -62,7 +62,6 @@ struct OpenSnapshot {
 /// A scrub that has verified all chunks before `next`.
 #[derive(Debug)]
 struct ScrubPass {
-    id: u64,
     next: u64,
     verifier: IdVerifier,
 }
@@ -455,7 +454,7 @@ impl SnapshotStore for FileSnapshotStore {
         // Verifying the id takes all chunks, in order.
         let mut verifier = match self.scrub_pass.take() {
             _ if first == 0 => Some(IdVerifier::new(info)),
-            Some(pass) if (pass.id, pass.next) == (id, first) => Some(pass.verifier),
+            Some(pass) if (pass.verifier.id(), pass.next) == (id, first) => Some(pass.verifier),
             _ => None,
         };
         for number in start..end {
@@ -470,7 +469,7 @@ impl SnapshotStore for FileSnapshotStore {
         };
         if end < info.chunks() {
             let next = end;
-            self.scrub_pass = Some(ScrubPass { id, next, verifier });
+            self.scrub_pass = Some(ScrubPass { next, verifier });
         } else if !verifier.matches() {
             return Err(StorageError::Damaged(format!(
                 "the snapshot of entry {} contains a chunk of another snapshot",
