@@ -114,16 +114,6 @@ impl DiskWal {
         }
     }
 
-    /// For tests: whether the last segment has others before it, and a corrupt header.
-    pub fn has_lost_last_header(&self) -> bool {
-        // Only the very first segment starts with batch 0, which stands for an unknown one too.
-        self.index
-            .first_and_last_segments()
-            .is_some_and(|(first, last)| {
-                first.header.number < last.header.number && last.header.first_batch == 0
-            })
-    }
-
     /// For tests: locates the readable batches with this term and vote, oldest first, and then the
     /// safety marker.
     pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {

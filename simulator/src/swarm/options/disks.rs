@@ -36,6 +36,10 @@ impl DiskOptions {
     pub(super) fn generate(sampler: Sampler, service: &ServiceOptions) -> Self {
         let segment_sizes = &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10];
         let small_disk_share = if service.tables.is_some() { 0.6 } else { 0.25 };
+        let is_small = sampler.chance("small disks", small_disk_share);
+        // A file takes at least a page, so on a small disk, smaller segments would multiply the
+        // WAL's size. Real ones are far larger.
+        let segment_min = if is_small { PAGE } else { 0 };
 
         Self {
             speed: sampler.chance("durable", 0.4).then(|| DiskConfig {
@@ -43,11 +47,11 @@ impl DiskOptions {
                 jitter: sampler.micros("sync jitter", 0..=2_000),
             }),
             storage: StorageConfig {
-                segment_bytes: *sampler.pick("segment", segment_sizes),
+                segment_bytes: segment_min.max(*sampler.pick("segment", segment_sizes)),
                 syncs: sampler.chance("syncs", 0.75),
                 overwrites_in_place: sampler.chance("overwrites in place", 0.5),
                 start_crashes: sampler.chance("start crashes", 0.7),
-                is_small: sampler.chance("small disks", small_disk_share),
+                is_small,
             },
             file_crashes: sampler.chance("file crashes", 0.6),
             evicts_early: sampler.chance("install crashes", 0.4),
@@ -72,9 +76,6 @@ impl DiskOptions {
         config.node.durable = self.is_durable();
         if self.storage.is_small && self.is_durable() {
             config.node.limits = config.node.limits.within_disk(SMALL_DISK);
-            // A file takes at least a page, so smaller segments would multiply the WAL's size. Real
-            // ones are far larger.
-            config.storage.segment_bytes = self.storage.segment_bytes.max(PAGE);
         }
     }
 

@@ -154,6 +154,8 @@ pub(super) struct Drive {
     damaged_files: Vec<PathBuf>,
     /// Whether there has ever been a bit flip, a read failure, or a rollback to a damaged copy.
     was_damaged: bool,
+    /// Whether the store has ever built on a damaged WAL or manifest, so that the damage stays.
+    has_lasting_damage: bool,
     has_damaged_snapshots: bool,
     is_broken: bool,
     /// The last batch that the manifest is known to vouch for.
@@ -181,6 +183,7 @@ impl Drive {
             read_fault: ReadFault::default(),
             damaged_files: Vec::new(),
             was_damaged: false,
+            has_lasting_damage: false,
             has_damaged_snapshots: false,
             is_broken: false,
             end_in_manifest: 0,
@@ -308,6 +311,7 @@ impl Drive {
         let known_end = KnownEnd {
             in_manifest: self.end_in_manifest,
             has_marker,
+            may_be_damaged: self.has_lasting_damage,
         };
         let expected = self.acknowledged.clone();
         let segment_bytes = self.config.segment_bytes;
@@ -340,6 +344,7 @@ impl Drive {
         self.acknowledged = copy.acknowledged;
         self.change_files(|drive| drive.disk = copy.disk.copy(drive.rng.random()));
         self.was_damaged |= copy.is_damaged || !self.lost_records().is_empty();
+        self.has_lasting_damage |= copy.is_damaged;
         self.is_broken = copy.is_broken;
         self.set_fault(self.fault);
     }
@@ -791,6 +796,7 @@ impl Drive {
         for path in self.damaged_files.drain(..) {
             if !path.starts_with(Path::new(DATA_DIR).join(SNAPSHOTS)) {
                 self.disk.keep_flips(&path);
+                self.has_lasting_damage = true;
             }
         }
         Ok((mounted, crashes))

@@ -19,7 +19,7 @@ pub enum Squeeze {
     /// It allocates once, leaving this many sixteenths of the [floor](DiskSpace::floor).
     Leaves(u64),
     /// It grows and shrinks so that the node keeps its floor, but is one byte short of any snapshot
-    /// it needs.
+    /// it needs. It can only shrink so far, and then the node's WAL grows into the floor.
     Tight,
 }
 
@@ -99,7 +99,10 @@ impl SmallDisk {
             other.free_bytes += node
                 .map_or(0, Node::snapshot_space_shortfall)
                 .saturating_sub(1);
-            other.usable_bytes = used + other.free_bytes;
+            // If it made way for the WAL until it had nothing left, the operator would have nothing
+            // to delete, and only a larger disk would help.
+            let kept = self.largest_state + SMALL_DISK.reserve();
+            other.usable_bytes = (used + other.free_bytes).min(capacity - kept);
         }
         other.usable_bytes.min(capacity)
     }
@@ -115,7 +118,16 @@ mod tests {
         for squeeze in [Squeeze::Tight, Squeeze::Leaves(16)] {
             let mut disk = SmallDisk::default();
             disk.squeeze(squeeze, Instant::FAR_FUTURE, whole - 1);
-            assert_eq!(disk.usable(None, whole - 1), whole);
+            assert!(disk.usable(None, whole - 1) <= whole);
         }
+    }
+
+    #[test]
+    fn a_tight_squeeze_keeps_enough_for_a_restart() {
+        let mut disk = SmallDisk::default();
+        let whole = disk.usable(None, 0);
+        disk.squeeze(Squeeze::Tight, Instant::FAR_FUTURE, 0);
+        assert_eq!(disk.usable(None, 1000), 1000 + SMALL_DISK.floor());
+        assert_eq!(disk.usable(None, whole), whole - SMALL_DISK.reserve());
     }
 }

@@ -35,6 +35,8 @@ pub(super) struct KnownEnd {
     pub(super) in_manifest: u64,
     /// Whether the safety marker is certain to be on the disk.
     pub(super) has_marker: bool,
+    /// Whether an earlier fault may have left damage there, which only the manifest makes up for.
+    pub(super) may_be_damaged: bool,
 }
 
 /// The cost of some damage to a node.
@@ -219,8 +221,8 @@ impl Trial {
         }
         if has_old_manifest {
             // On its own, it can't hide the later batches. That takes other damage, such as to the
-            // header of a segment that it doesn't list, which may also stem from an earlier fault.
-            return damage.len() > 1 || self.wal.has_lost_last_header();
+            // last batch or to the header of a segment that it doesn't list.
+            return damage.len() > 1 || self.known_end.may_be_damaged;
         }
         loaded.number >= self.known_end.in_manifest && self.has_lost_end(damaged, damage)
     }
