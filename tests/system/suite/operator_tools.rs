@@ -76,7 +76,9 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
                 "retransmissions_answered",
                 "retransmissions_unanswered",
             ];
-            let copies: f64 = copies.into_iter().map(counter).sum();
+            // So is a copy that waited in a queue until its node told the client to ask another.
+            let withdrawn = sum(&status, "/counters/node.reads_withdrawn");
+            let copies = withdrawn + copies.into_iter().map(counter).sum::<f64>();
             let extra = sum(&status, "/latency/operation.duration/count") - 3.0 - reads;
             reads > 0.0 && (0.0..=copies).contains(&extra)
         });
