@@ -52,7 +52,7 @@ impl Divergence {
             .take_if(|until| applied >= *until || is_stuck);
     }
 
-    /// Records the node's state once it has no more outputs, so that all later ones reflect it.
+    /// Records the node's state while its output queue is empty, so later outputs reflect it.
     pub fn on_idle(&mut self, node: &Node) {
         if node.diverged_at().is_some() && !self.knew_of_divergence(node) {
             self.untrusted_below = node.applied();
