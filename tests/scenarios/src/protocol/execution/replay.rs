@@ -14,7 +14,7 @@ use lab::Scenario;
 use prerequisites::sample;
 use r2p2::wire::{Header, Packet};
 use simulator::registers::Request::Add;
-use simulator::world::Program;
+use simulator::world::{Launch, Program};
 use simulator::{Party, Registers, World, WorldConfig};
 
 use crate::common::{Hooked, Hooks, MS, SECOND};
@@ -89,6 +89,46 @@ fn an_acknowledged_write_on_which_a_changed_build_panics_is_not_skipped() {
 
     c.restart_all(1, None);
     assert_eq!(c.s.get(CHANGED), 1);
+}
+
+/// The decision to skip a write comes later in the log. A new member that replayed the log with a
+/// fixed build would execute the write before it got that far, and would have to stop.
+#[test]
+fn a_new_member_with_a_fixed_build_starts_after_a_skipped_write() {
+    let mut c = Cluster::new(3, |config| config.node.limits.catch_up_entries_max = 4);
+    for id in c.all() {
+        c.s.host_mut(id).settings_mut().may_halt = true;
+    }
+    c.restart_all(PANICKING, None);
+    c.s.add(1, 1);
+    c.s.client(1).value(Add(1, 1));
+    let [leader, joiner, _] = c.s.cast();
+
+    c.s.client(0).begin(Add(CHANGED, 1));
+    c.s.run_for(SECOND);
+    let halt = c.s.applier(leader).and_then(|applier| applier.halt());
+    let index = halt.expect("the write has panicked").index;
+    // These put the decision into a later Append.
+    for _ in 0..20 {
+        c.s.client(1).begin(Add(1, 1));
+        c.s.run_for(MS);
+    }
+    c.s.cluster_mut()
+        .command(|node, now| node.skip_entry(now, index, 0))
+        .unwrap();
+    c.s.run_for(SECOND);
+
+    c.s.node_mut(joiner).kill();
+    c.s.disk_mut(joiner).replace();
+    c.factor.set(1);
+    c.s.host_mut(joiner).settings_mut().build = 1;
+    c.s.node_mut(joiner).start_with(Launch {
+        join: true,
+        ..Launch::default()
+    });
+    c.s.run_for(2 * SECOND);
+    assert_eq!(c.s.host(joiner).stopped(), None);
+    c.until_healthy();
 }
 
 #[test]
