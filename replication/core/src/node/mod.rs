@@ -1066,6 +1066,11 @@ impl Node {
         self.consensus().committed_membership()
     }
 
+    /// Returns the latest membership known to be committed, which may be ahead of the log.
+    pub fn learned_membership(&self) -> &Membership {
+        self.parts.peers.shareable_membership(self.consensus())
+    }
+
     /// Returns the service version in the latest settings entry, or 0 if there is none.
     pub fn service_version(&self) -> u32 {
         self.consensus().settings().service_version()

@@ -136,9 +136,15 @@ impl Witness {
 
         let rule = "members must learn and persist each other's batch numbers within 300 ms \
         (docs/internals/protocol/restart.md)";
-        let lost = oldest.received_reports.iter().find(|report| {
-            node.membership().get(report.member).is_some() && !self.is_written(report)
-        });
+        // A lagging log may still list a member that the node knows to be gone for good.
+        let is_member = |member| {
+            node.membership().get(member).is_some()
+                && !node.learned_membership().was_removed(member)
+        };
+        let lost = oldest
+            .received_reports
+            .iter()
+            .find(|report| is_member(report.member) && !self.is_written(report));
         require(lost.is_none(), node, rule, || {
             format!("has not persisted {lost:?}")
         })?;

@@ -298,7 +298,14 @@ impl<'a> Phase<'a> {
         self.round()?;
         let agreed = self.settle()?;
 
-        // The operator's remedy must last without further help.
+        // The operator's remedy must last without further help, once a snapshot has recorded it.
+        self.until("no snapshot covers the accepted replies", |phase| {
+            phase
+                .world
+                .all()
+                .into_iter()
+                .all(|id| phase.has_saved_acceptance(id))
+        })?;
         self.operates_at = None;
         for id in self.world.all() {
             self.world
@@ -348,6 +355,19 @@ impl<'a> Phase<'a> {
         }
         let status = node.status(self.world.local_now(Party::Node(id)));
         status.unready().is_none() && status.confirmed == last
+    }
+
+    fn has_saved_acceptance(&mut self, id: u16) -> bool {
+        let Some(accepted) = self
+            .world
+            .host_mut(id)
+            .settings_mut()
+            .accept_changed_replies
+        else {
+            return true;
+        };
+        let node = self.world.node(id);
+        node.is_some_and(|node| node.snapshots().any(|snapshot| snapshot.index >= accepted))
     }
 
     fn describe_nodes(&self) -> String {
