@@ -777,7 +777,16 @@ impl Node {
                 let reply = self.changes(now).build_reply(result);
                 let node = self.me().node();
                 let from = request.from;
-                tracing::info!(%node, %from, ?command, ?reply, "answered an admin command");
+                match &reply {
+                    // The operator sees a refusal, and may repeat the command many times.
+                    AdminReply::Refused(refusal) => {
+                        let why = &refusal.text;
+                        tracing::debug!(%node, %from, ?command, why, "refused an admin command");
+                    }
+                    AdminReply::Accepted { .. } => {
+                        tracing::info!(%node, %from, ?command, "accepted an admin command")
+                    }
+                }
                 reply.encode()
             }
             Err(refusal) => refusal.encode(),
