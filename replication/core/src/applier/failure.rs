@@ -64,8 +64,9 @@ impl fmt::Display for ApplyPanic {
             f,
             "the service panicked on entry {index}, {request} of client {client}{call}: \
              {message}. Every node would panic on this entry. The cluster is halted until an \
-             operator skips the request with `hovercraft cluster skip {index}`, or restarts all \
-             nodes with a fixed build"
+             operator skips the request with `hovercraft cluster skip {index}`, or restarts the \
+             nodes, one by one, with a fixed build. Without a `data_dir`, both work only if a node \
+             still has the log since its start or its last snapshot"
         )
     }
 }

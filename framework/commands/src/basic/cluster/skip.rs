@@ -11,6 +11,9 @@ use crate::output::Failure;
 /// receives an error. You cannot skip an entry that any node has executed or may have executed, or
 /// one that changes the service's version.
 ///
+/// A node that no longer has the log since its last snapshot in memory exits, and skips the entry
+/// when it restarts. The command times out if nothing restarts such nodes.
+///
 /// If several operations share the entry, only the one that panicked is skipped. Run the command
 /// again if another of them panics.
 #[derive(clap::Args, Debug)]

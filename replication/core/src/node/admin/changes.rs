@@ -790,7 +790,9 @@ impl ChangePlanner<'_> {
             return Err(cannot_skip(index, why));
         }
         if !self.can_restore_before(index) {
-            let why = "no state from before it is left, so all nodes would stop";
+            let why = "the leader keeps its data only in memory, and has no earlier state to \
+                       replay from. Unless another node has one, a fixed build cannot help either. \
+                       Restore a backup or start a new cluster, with a `data_dir`";
             return Err(cannot_skip(index, why));
         }
 
