@@ -95,28 +95,8 @@ fn an_acknowledged_write_on_which_a_changed_build_panics_is_not_skipped() {
 /// fixed build would execute the write before it got that far, and would have to stop.
 #[test]
 fn a_new_member_with_a_fixed_build_starts_after_a_skipped_write() {
-    let mut c = Cluster::new(3, |config| config.node.limits.catch_up_entries_max = 4);
-    for id in c.all() {
-        c.s.host_mut(id).settings_mut().may_halt = true;
-    }
-    c.restart_all(PANICKING, None);
-    c.s.add(1, 1);
-    c.s.client(1).value(Add(1, 1));
-    let [leader, joiner, _] = c.s.cast();
-
-    c.s.client(0).begin(Add(CHANGED, 1));
-    c.s.run_for(SECOND);
-    let halt = c.s.applier(leader).and_then(|applier| applier.halt());
-    let index = halt.expect("the write has panicked").index;
-    // These put the decision into a later Append.
-    for _ in 0..20 {
-        c.s.client(1).begin(Add(1, 1));
-        c.s.run_for(MS);
-    }
-    c.s.cluster_mut()
-        .command(|node, now| node.skip_entry(now, index, 0))
-        .unwrap();
-    c.s.run_for(SECOND);
+    let mut c = Cluster::after_a_skip();
+    let [_, joiner, _] = c.s.cast();
 
     c.s.node_mut(joiner).kill();
     c.s.disk_mut(joiner).replace();
@@ -129,6 +109,22 @@ fn a_new_member_with_a_fixed_build_starts_after_a_skipped_write() {
     c.s.run_for(2 * SECOND);
     assert_eq!(c.s.host(joiner).stopped(), None);
     c.until_healthy();
+}
+
+/// The follower that the leader needs to commit the setting may need a snapshot first.
+#[test]
+fn after_a_skip_an_uncommitted_setting_does_not_prevent_a_snapshot() {
+    let mut c = Cluster::after_a_skip();
+    let [leader, ..] = c.s.cast::<3>();
+    let _appends = c.s.lose("append").from(leader);
+    c.s.cluster_mut()
+        .command(|node, now| node.change_setting(now, "timing.lease_wait_s", 60))
+        .unwrap();
+
+    assert!(c.s.node_mut(leader).take_snapshot());
+    c.s.run_for(20 * MS);
+    assert!(c.s.commit(leader) < c.s.last(leader));
+    assert_eq!(c.s.node(leader).unwrap().snapshots().count(), 1);
 }
 
 #[test]
@@ -475,6 +471,33 @@ impl Cluster {
         cluster.restart_all(1, None);
         cluster.s.elect();
         cluster
+    }
+
+    /// Three nodes with the panicking build, which have skipped a write.
+    fn after_a_skip() -> Self {
+        let mut c = Self::new(3, |config| config.node.limits.catch_up_entries_max = 4);
+        for id in c.all() {
+            c.s.host_mut(id).settings_mut().may_halt = true;
+        }
+        c.restart_all(PANICKING, None);
+        c.s.add(1, 1);
+        c.s.client(1).value(Add(1, 1));
+        let [leader, _, _] = c.s.cast();
+
+        c.s.client(0).begin(Add(CHANGED, 1));
+        c.s.run_for(SECOND);
+        let halt = c.s.applier(leader).and_then(|applier| applier.halt());
+        let index = halt.expect("the write has panicked").index;
+        // These put the decision into a later Append.
+        for _ in 0..20 {
+            c.s.client(1).begin(Add(1, 1));
+            c.s.run_for(MS);
+        }
+        c.s.cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 0))
+            .unwrap();
+        c.s.run_for(SECOND);
+        c
     }
 
     fn all(&self) -> std::ops::RangeInclusive<u16> {
