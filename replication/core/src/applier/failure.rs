@@ -66,7 +66,7 @@ impl fmt::Display for ApplyPanic {
              {message}. Every node would panic on this entry. The cluster is halted until an \
              operator skips the request with `hovercraft cluster skip {index}`, or restarts the \
              nodes, one by one, with a fixed build. Without a `data_dir`, both work only if a node \
-             still has the log since its start or its last snapshot"
+             still has the whole log or a snapshot"
         )
     }
 }
