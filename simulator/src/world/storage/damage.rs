@@ -84,12 +84,12 @@ impl Damage {
         self.effect
     }
 
-    /// Whether this makes the byte at `offset` unreadable.
-    pub(super) fn hides(&self, path: &Path, offset: usize) -> bool {
+    /// Whether this makes a page unreadable that has any of the file's bytes up to `offset`.
+    pub(super) fn hides_up_to(&self, path: &Path, offset: usize) -> bool {
         let page = |offset: usize| offset as u64 / PAGE;
         self.effect == Effect::BadSector
             && self.path == path
-            && page(self.offsets.start) == page(offset)
+            && page(self.offsets.start) <= page(offset)
     }
 
     pub(super) fn is_in_manifest(&self) -> bool {

@@ -235,9 +235,9 @@ impl Trial {
         let end = marker.start as usize;
         let before = self.intact.read(&path).unwrap_or_default();
         let after = damaged.read(&path).unwrap_or_default();
-        // The store must refuse an unreadable end. It can't tell that it is the end, though, if a
-        // misplaced copy of earlier batches lies beyond it.
-        let is_unreadable = damage.iter().any(|one| one.hides(&path, end));
+        // The store must refuse unreadable last batches. It can't tell that they are the last,
+        // though, if a misplaced copy of earlier batches lies beyond them.
+        let is_unreadable = damage.iter().any(|one| one.hides_up_to(&path, end));
         let has_copy = damage
             .iter()
             .any(|one| one.effect() == Effect::RepeatedWrite);
