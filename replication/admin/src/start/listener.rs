@@ -72,7 +72,7 @@ pub(super) struct Listener<'a> {
     member_addresses: Vec<Address>,
     /// Whether to ask the next peer that we hear from for the membership.
     should_query_peer: bool,
-    /// Peers whose membership excludes this node. They aren't asked again.
+    /// Peers whose membership excludes this node. They aren't asked while any other peer is heard.
     unrelated_peers: Vec<Address>,
 }
 
@@ -142,6 +142,11 @@ impl<'a> Listener<'a> {
              cluster recover --help`"
         };
 
+        if self.should_query_peer {
+            // No other peer has been heard during this attempt. These may only have lagged, as a
+            // restarted node does until it learns what is committed.
+            self.unrelated_peers.clear();
+        }
         self.should_query_peer = is_silent;
         if is_silent {
             self.hears_data = false;

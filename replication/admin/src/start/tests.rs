@@ -10,15 +10,16 @@ use hovercraft_core::admin::{
 };
 use hovercraft_core::client::{Contacts, Endpoint, Receivers};
 use hovercraft_core::config::NodeConfig;
-use hovercraft_core::id::{GroupId, MemberId, NodeId};
+use hovercraft_core::id::{ClusterId, GroupId, MemberId, NodeId};
 use hovercraft_core::membership::Addresses;
+use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::service::BoxError;
 use prost::Message as _;
 use r2p2::Instant;
 use r2p2::client::{ClientConfig, Completion};
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::wire::{ClientKey, Extensions, MessageType, Packet, Policy};
+use r2p2::wire::{ClientKey, Extensions, Header, MessageType, Packet, Policy};
 
 use super::*;
 
@@ -99,7 +100,12 @@ impl Host for Machine {
         }
         let request = self.requests.pop_front()?;
         self.next_request = self.now + Duration::from_secs(60);
-        Some((Socket::Requests, addresses(9).requests, request))
+        let header = Header::parse(&Packet::new_checked(&request).unwrap()).unwrap();
+        let socket = match header.kind {
+            MessageType::RaftMessage => Socket::Peers,
+            _ => Socket::Requests,
+        };
+        Some((socket, addresses(9).requests, request))
     }
 
     fn send(&mut self, _: Socket, _: Address, packet: Bytes) {
@@ -169,6 +175,27 @@ fn request(message: &AdminMessage, key: Option<ClientKey>) -> Bytes {
     packets.remove(0)
 }
 
+fn from_peer(message: &Message) -> Bytes {
+    let body = message.emit(&Envelope {
+        group: GroupId(1),
+        from: member(9, 1),
+        cluster: ClusterId::UNKNOWN,
+        boot_id: 9,
+        term: 1,
+        stored: 0,
+        process: 1,
+    });
+    let head = MessageHead {
+        kind: MessageType::RaftMessage,
+        policy: Policy::Fixed,
+        rid: 0,
+        extensions: Extensions::default(),
+    };
+    let mut packets = Vec::new();
+    write_packets(&head, &body, 1000, &mut |packet| packets.push(packet)).unwrap();
+    packets.remove(0)
+}
+
 fn boot_ids(all: &[u64]) -> BTreeMap<NodeId, u64> {
     (1..).map(NodeId).zip(all.iter().copied()).collect()
 }
@@ -228,6 +255,23 @@ fn a_process_without_data_waits_and_advises_init_only_for_a_new_cluster() {
         assert_eq!(advises_init, !join);
         assert_eq!(refusal(&host.replies[1]), Some(RefusalReason::Waiting));
     }
+}
+
+/// A peer that has just restarted doesn't know yet that this node's membership was committed.
+#[test]
+fn a_peer_that_did_not_list_this_node_is_asked_again_if_no_other_is_heard() {
+    let outdated = Membership::from_voters([(member(9, 1), addresses(9))]);
+    let messages = [
+        Message::TimeoutNow,
+        Message::Members(outdated),
+        Message::TimeoutNow,
+    ];
+    let packets = messages.iter().map(from_peer).collect();
+    let (host, _) = run(&config(), DataDirState::default(), packets);
+
+    let is_query =
+        |sent: &&Bytes| matches!(Message::parse(sent), Ok((_, Message::MembersQuery(_))));
+    assert_eq!(host.replies.iter().filter(is_query).count(), 2);
 }
 
 #[test]
