@@ -115,10 +115,11 @@ mod tests {
     #[test]
     fn no_squeeze_makes_the_disk_larger() {
         let whole = SmallDisk::default().usable(None, 0);
-        for squeeze in [Squeeze::Tight, Squeeze::Leaves(16)] {
+        let tight = whole - SMALL_DISK.reserve();
+        for (squeeze, usable) in [(Squeeze::Tight, tight), (Squeeze::Leaves(16), whole)] {
             let mut disk = SmallDisk::default();
             disk.squeeze(squeeze, Instant::FAR_FUTURE, whole - 1);
-            assert!(disk.usable(None, whole - 1) <= whole);
+            assert_eq!(disk.usable(None, whole - 1), usable);
         }
     }
 
