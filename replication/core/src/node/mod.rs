@@ -784,7 +784,7 @@ impl Node {
                         tracing::debug!(%node, %from, ?command, why, "refused an admin command");
                     }
                     AdminReply::Accepted { .. } => {
-                        tracing::info!(%node, %from, ?command, "accepted an admin command")
+                        tracing::info!(%node, %from, ?command, ?reply, "accepted an admin command")
                     }
                 }
                 reply.encode()
