@@ -75,6 +75,14 @@ impl<'a> NodeMut<'a> {
         }
     }
 
+    /// Starts a process with `--join` on an idle host.
+    pub fn join(&mut self) {
+        self.start_with(Launch {
+            join: true,
+            ..Launch::default()
+        });
+    }
+
     /// Kills the node and [starts](Self::start) it with the build at index `program`.
     pub fn restart_with(&mut self, program: usize) {
         self.kill();

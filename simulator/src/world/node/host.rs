@@ -293,6 +293,11 @@ impl Host {
     }
 
     /// The host's settings.
+    pub fn settings(&self) -> &HostSettings {
+        &self.settings
+    }
+
+    /// Changes the host's settings.
     pub fn settings_mut(&mut self) -> &mut HostSettings {
         &mut self.settings
     }

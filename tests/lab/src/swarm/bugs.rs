@@ -27,7 +27,7 @@ use simulator::streams::stream;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::phases::ErrorWatch;
 use simulator::swarm::{Options, StallTimer, Verdict};
-use simulator::world::{DiskConfig, Launch, StorageStep};
+use simulator::world::{DiskConfig, StorageStep};
 use simulator::{Party, WorldConfig};
 
 use super::fragile::{Count, Flaw, Services};
@@ -357,13 +357,8 @@ impl<'a> Phase<'a> {
         status.unready().is_none() && status.confirmed == last
     }
 
-    fn has_saved_acceptance(&mut self, id: u16) -> bool {
-        let Some(accepted) = self
-            .world
-            .host_mut(id)
-            .settings_mut()
-            .accept_changed_replies
-        else {
+    fn has_saved_acceptance(&self, id: u16) -> bool {
+        let Some(accepted) = self.world.host(id).settings().accept_changed_replies else {
             return true;
         };
         let node = self.world.node(id);
@@ -701,7 +696,7 @@ impl Phase<'_> {
             return;
         }
         if host.has_lost_state() {
-            self.rejoin(id);
+            self.world.node_mut(id).join();
         } else {
             self.world.node_mut(id).start();
         }
@@ -838,7 +833,7 @@ impl Phase<'_> {
                 Some(StopReason::CannotSkip { .. }) => self.world.node_mut(id).start(),
                 Some(StopReason::HasExecuted { .. }) => {
                     self.world.disk_mut(id).replace();
-                    self.rejoin(id);
+                    self.world.node_mut(id).join();
                 }
                 _ => {}
             }
@@ -866,13 +861,6 @@ impl Phase<'_> {
                 .cluster_mut()
                 .command(|node, now| node.skip_entry(now, halt.index, halt.position));
         }
-    }
-
-    fn rejoin(&mut self, id: u16) {
-        self.world.node_mut(id).start_with(Launch {
-            join: true,
-            ..Launch::default()
-        });
     }
 }
 

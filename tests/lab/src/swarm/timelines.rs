@@ -914,10 +914,7 @@ impl Phase<'_> {
         }
         for id in lost {
             self.nodes.push(id);
-            self.world.node_mut(id).start_with(Launch {
-                join: true,
-                ..Launch::default()
-            });
+            self.world.node_mut(id).join();
             self.until("a node cannot join", |phase| phase.world.node(id).is_some())?;
             self.disturb(40)?;
         }

@@ -9,7 +9,7 @@ use lab::Scenario;
 use simulator::Party;
 use simulator::swarm::operators::late_commands::LateCommands;
 use simulator::swarm::terminal::{Purpose, Terminal};
-use simulator::world::{Launch, request_address};
+use simulator::world::request_address;
 
 use crate::common::{MS, SECOND};
 use crate::protocol::operator::group;
@@ -61,10 +61,7 @@ fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
 
     for id in [first, second] {
         s.disk_mut(id).replace();
-        s.node_mut(id).start_with(Launch {
-            join: true,
-            ..Launch::default()
-        });
+        s.node_mut(id).join();
         s.until("the node has joined", |world| {
             world.node(id).is_some() && world.nodes().members_settled()
         });

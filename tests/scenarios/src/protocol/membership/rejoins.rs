@@ -131,10 +131,7 @@ fn old_data_claims_a_member_announced_elsewhere_only_with_join() {
     assert_eq!(stores_set_aside(&s), 0);
 
     s.node_mut(id).kill();
-    s.node_mut(id).start_with(Launch {
-        join: true,
-        ..Launch::default()
-    });
+    s.node_mut(id).join();
     assert_eq!(await_vote(&mut s, id), successor.incarnation());
 }
 

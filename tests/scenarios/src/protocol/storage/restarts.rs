@@ -406,6 +406,7 @@ impl Core {
             arm: 0,
             entries_term,
             entries,
+            skips: Vec::new(),
         };
         self.receive(from, term, &Message::Append(append));
     }

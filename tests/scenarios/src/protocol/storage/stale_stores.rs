@@ -352,10 +352,7 @@ fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
 
     for id in [first, second] {
         s.disk_mut(id).replace();
-        s.node_mut(id).start_with(simulator::world::Launch {
-            join: true,
-            ..Default::default()
-        });
+        s.node_mut(id).join();
         s.until("the node has joined", |world| {
             world.node(id).is_some() && world.nodes().members_settled()
         });

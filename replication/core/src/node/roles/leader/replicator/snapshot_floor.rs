@@ -29,23 +29,19 @@ impl SnapshotFloor {
     /// The lowest index that a follower's snapshot must cover, or 0 if it needs none. The entries
     /// after `held` are retained for this follower.
     ///
-    /// The snapshot must include the last entry that the follower's build may not replay as the
-    /// group executed it. That is waived if the entry hasn't been executed here or the service has
-    /// panicked, since no node could then take such a snapshot.
+    /// The snapshot must include the last service upgrade, because the follower's build may no
+    /// longer support the previous version. That is waived if the upgrade hasn't been executed here
+    /// or the service has panicked, since no node could then take such a snapshot.
     pub(super) fn min_snapshot_index(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
-        let last_unreplayable = if self.is_halted {
+        let last_upgrade = if self.is_halted {
             0
         } else {
-            // The build may no longer support the version before an upgrade. And if it has a fix
-            // for a panic, it would execute the skipped entry before it reached the decision.
-            let settings = log.settings_at(self.applied);
-            let last_skipped = settings.skipped.keys().next_back().copied();
-            settings.version_since.max(last_skipped.unwrap_or(0))
+            log.settings_at(self.applied).version_since
         };
 
         let base = log.first() - 1;
         let retained_after = held.map_or(base, |held| held.min(base));
-        last_unreplayable.max(retained_after)
+        last_upgrade.max(retained_after)
     }
 }
