@@ -23,4 +23,4 @@ pub mod scenario;
 pub mod swarm;
 pub mod workers;
 
-pub use scenario::Scenario;
+pub use scenario::{Scenario, Setup};

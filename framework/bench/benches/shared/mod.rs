@@ -274,6 +274,7 @@ fn append() -> Append {
         arm: 0,
         entries_term: 2,
         entries,
+        skips: Vec::new(),
     }
 }
 

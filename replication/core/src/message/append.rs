@@ -4,6 +4,7 @@ use hovercraft_multicast::message::{AppendHead, Reader, Writer};
 use super::MessageError;
 use crate::id::{LogIndex, Term};
 use crate::log::entry::{ENTRY_LEN, Entry};
+use crate::log::settings::Skip;
 
 /// Entries to append after `prev`, all from one term.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,6 +23,9 @@ pub struct Append {
     pub entries_term: Term,
     /// The entries.
     pub entries: AppendEntries,
+    /// The entries of this Append that the leader's committed settings skip, in index order. The
+    /// decisions come later in the log. See docs/internals/protocol/divergence.md#panics.
+    pub skips: Vec<(LogIndex, Skip)>,
 }
 
 /// The entries of an Append.
@@ -40,7 +44,14 @@ pub struct AppendEntry {
 
 const ITEM_HEAD_LEN: usize = ENTRY_LEN + 1;
 
+// Flags that follow each entry.
+const HAS_BODY: u8 = 1;
+const HAS_SKIP: u8 = 2;
+
 impl Append {
+    /// Encoded length of each of the `skips`, in bytes.
+    pub(crate) const SKIP_LEN: usize = 8;
+
     /// Index of the last entry, or `prev` if there are none.
     pub fn last(&self) -> LogIndex {
         self.prev + self.entries.0.len() as u64
@@ -63,7 +74,8 @@ impl Append {
     pub fn encoded_len(&self) -> usize {
         let item_len =
             |item: &AppendEntry| ITEM_HEAD_LEN + item.body.as_ref().map_or(0, Bytes::len);
-        super::APPEND_LEN + self.entries.0.iter().map(item_len).sum::<usize>()
+        let entries_len: usize = self.entries.0.iter().map(item_len).sum();
+        super::APPEND_LEN + entries_len + self.skips.len() * Self::SKIP_LEN
     }
 
     pub(super) fn emit(&self, to: &mut Writer) {
@@ -78,14 +90,20 @@ impl Append {
         };
         head.emit(to);
 
-        for item in &self.entries.0 {
+        let mut skips = self.skips.iter().peekable();
+        for (item, index) in self.entries.0.iter().zip(self.prev + 1..) {
             to.bytes(&item.entry.to_bytes());
-            match &item.body {
-                None => to.u8(0),
-                Some(body) => {
-                    to.u8(1);
-                    to.bytes(body);
-                }
+
+            let flags = if item.body.is_some() { HAS_BODY } else { 0 };
+            if let Some((_, parts)) = skips.next_if(|(skipped, _)| *skipped == index) {
+                to.u8(flags | HAS_SKIP);
+                to.u64(parts.to_bits());
+            } else {
+                to.u8(flags);
+            }
+
+            if let Some(body) = &item.body {
+                to.bytes(body);
             }
         }
     }
@@ -110,11 +128,21 @@ impl Append {
         }
 
         let mut entries = Vec::with_capacity(count);
-        for _ in 0..count {
+        let mut skips = Vec::new();
+        for index in prev + 1..prev + 1 + count as u64 {
             let Some(entry) = Entry::parse(from.slice(ENTRY_LEN)?) else {
                 return Err(MessageError::BadValue("entry"));
             };
-            let body = if from.bool()? {
+
+            let flags = from.u8()?;
+            if flags > (HAS_BODY | HAS_SKIP) {
+                return Err(MessageError::BadValue("entry's flags"));
+            }
+            if flags & HAS_SKIP != 0 {
+                skips.push((index, Skip::from_bits(from.u64()?)));
+            }
+
+            let body = if flags & HAS_BODY != 0 {
                 Some(message.slice_ref(from.slice(entry.request.body_len as usize)?))
             } else {
                 None
@@ -138,6 +166,7 @@ impl Append {
             arm,
             entries_term,
             entries,
+            skips,
         })
     }
 }

@@ -458,6 +458,7 @@ mod tests {
             arm: 0,
             entries_term: 1,
             entries,
+            skips: Vec::new(),
         }
     }
 }

@@ -94,6 +94,7 @@ fn an_append_with_an_index_but_no_term_before_it_is_refused() {
         arm: 0,
         entries_term: 1,
         entries: AppendEntries::default(),
+        skips: Vec::new(),
     };
     let bytes = Bytes::from(Message::Append(append).emit(&envelope()));
     assert_eq!(
@@ -224,9 +225,14 @@ fn any_message() -> impl Strategy<Value = Message> {
         number(),
         number(),
         any::<u64>(),
-        prop::collection::vec(any_append_entry(), 0..5),
+        prop::collection::vec((any_append_entry(), any::<Option<u64>>()), 0..5),
     )
-        .prop_map(|(prev, prev_term, commit, persisted, arm, entries)| {
+        .prop_map(|(prev, prev_term, commit, persisted, arm, items)| {
+            let (entries, skips): (_, Vec<_>) = items.into_iter().unzip();
+            let skips = (prev + 1..)
+                .zip(skips)
+                .filter_map(|(index, bits)| Some((index, crate::Skip::from_bits(bits?))))
+                .collect();
             Message::Append(Append {
                 prev,
                 prev_term,
@@ -235,6 +241,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 arm,
                 entries_term: prev_term + 1,
                 entries: AppendEntries(entries),
+                skips,
             })
         });
     let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject {

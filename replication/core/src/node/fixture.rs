@@ -423,6 +423,7 @@ pub(super) fn append(prev: LogIndex, entries: Vec<AppendEntry>) -> Append {
         arm: 0,
         entries_term: 1,
         entries,
+        skips: Vec::new(),
     }
 }
 

@@ -269,6 +269,7 @@ fn the_wal_is_compacted_only_up_to_its_last_record() {
         arm: 0,
         entries_term: 2,
         entries,
+        skips: Vec::new(),
     };
     core.receive(2, 2, &Message::Append(append));
     core.node.handle_snapshot_store(core.now, held.remove(0));
@@ -755,6 +756,7 @@ impl Core {
             arm: 0,
             entries_term,
             entries,
+            skips: Vec::new(),
         };
         self.receive(from, term, &Message::Append(append));
         self.outputs();

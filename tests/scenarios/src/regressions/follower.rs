@@ -58,6 +58,7 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
             arm: 0,
             entries_term: 1,
             entries: AppendEntries(entries),
+            skips: Vec::new(),
         };
         prev += count;
         rid += 1;
@@ -128,6 +129,7 @@ fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
             arm,
             entries_term: 1,
             entries: AppendEntries(vec![AppendEntry { entry, body: None }]),
+            skips: Vec::new(),
         }
     };
 

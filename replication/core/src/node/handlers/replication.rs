@@ -298,12 +298,19 @@ fn order_pending_requests(parts: &mut Parts) {
     }
 }
 
-pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, append: Append) {
+pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, mut append: Append) {
     if !Follower::should_admit_append(term, &append, &mut parts.out)
         || !try_follow_leader(parts, from, term)
     {
         parts.has_work = true;
         return;
+    }
+
+    // Record these first, because the Append may be split or buffered on its way into the log.
+    if !append.skips.is_empty() {
+        parts
+            .execution
+            .expect_skips(std::mem::take(&mut append.skips));
     }
 
     let is_full = |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);

@@ -490,7 +490,11 @@ impl Follower {
             bytes_max.min(limits.backlog_bytes_max)
         };
 
-        backlog >= entries_max || (backlog > 0 && log.bytes_after(execution.applied()) >= bytes_max)
+        let is_full = backlog >= entries_max
+            || (backlog > 0 && log.bytes_after(execution.applied()) >= bytes_max);
+        // An announced decision is committed, so only so many entries precede it. Our limits may be
+        // lower than those of the members that accepted them, but nothing else would free the log.
+        is_full && !execution.awaits_decision(raft)
     }
 
     /// Buffers an Append that is waiting for a predecessor or a body, dropping one if the buffer is
@@ -1420,6 +1424,36 @@ mod tests {
                 deliver(&mut parts, &mut follower, append(3, blanks(1))),
                 acknowledged
             );
+        }
+    }
+
+    #[test]
+    fn a_full_log_takes_entries_until_an_announced_decision_is_committed() {
+        let (mut parts, mut follower) = following(|config| {
+            config.limits.retention.entries_max = 3;
+            config.limits.window_entries_max = 3;
+        });
+        parts.execution.expect_skips(vec![(1, crate::Skip::FIRST)]);
+        let body = settings().with_skip(1, crate::Skip::FIRST).unwrap().emit();
+        let decision = AppendEntry {
+            entry: Entry::settings(body.len(), START),
+            body: Some(body),
+        };
+
+        let committed = |prev, entries| {
+            let append = append(prev, entries);
+            Append {
+                commit: append.last(),
+                ..append
+            }
+        };
+        for (append, acknowledged) in [
+            (committed(0, blanks(3)), 3),
+            (committed(3, blanks(1)), 4),
+            (committed(4, vec![decision]), 5),
+            (committed(5, blanks(1)), 5),
+        ] {
+            assert_eq!(deliver(&mut parts, &mut follower, append), acknowledged);
         }
     }
 

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use hovercraft_admin::operator::Overview;
 use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
 use hovercraft_core::{Context, LogIndex, NodeId, Reply, StateMachine};
-use lab::Scenario;
+use lab::{Scenario, Setup};
 use prerequisites::sample;
 use r2p2::wire::{Header, Packet};
 use simulator::registers::Request::Add;
-use simulator::world::{Launch, Program};
+use simulator::world::Program;
 use simulator::{Party, Registers, World, WorldConfig};
 
 use crate::common::{Hooked, Hooks, MS, SECOND};
@@ -94,20 +94,37 @@ fn an_acknowledged_write_on_which_a_changed_build_panics_is_not_skipped() {
 /// The decision to skip a write comes later in the log. A new member that replayed the log with a
 /// fixed build would execute the write before it got that far, and would have to stop.
 #[test]
-fn a_new_member_with_a_fixed_build_starts_after_a_skipped_write() {
+fn a_new_member_with_a_fixed_build_does_not_execute_a_skipped_write() {
     let mut c = Cluster::after_a_skip();
     let [_, joiner, _] = c.s.cast();
+    c.rejoin(joiner, 1);
+    c.until_healthy();
+}
 
-    c.s.node_mut(joiner).kill();
-    c.s.disk_mut(joiner).replace();
-    c.factor.set(1);
-    c.s.host_mut(joiner).settings_mut().build = 1;
-    c.s.node_mut(joiner).start_with(Launch {
-        join: true,
-        ..Launch::default()
-    });
-    c.s.run_for(2 * SECOND);
-    assert_eq!(c.s.host(joiner).stopped(), None);
+/// No snapshot from after the first skip exists, and the halted nodes can't take one.
+#[test]
+fn a_new_member_with_a_fixed_build_joins_a_halted_cluster_after_a_skip() {
+    let mut c = Cluster::after_a_skip();
+    let [_, joiner, _] = c.s.cast();
+    c.halt();
+    c.rejoin(joiner, 1);
+    assert_eq!(c.s.node(joiner).unwrap().applied(), c.s.commit(joiner));
+}
+
+/// In memory mode, only the log from its start gives a node a state from before the second write.
+#[test]
+fn members_that_joined_after_a_skip_survive_the_next_one_in_memory_mode() {
+    let mut c = Cluster::panicking(Cluster::setup(3));
+    c.halt_and_skip();
+    let [_, first, second] = c.s.cast();
+    for id in [first, second] {
+        c.rejoin(id, PANICKING);
+    }
+    // A node would have dropped any snapshot by then.
+    c.s.run_for(40 * SECOND);
+
+    c.halt_and_skip();
+    assert!(c.s.nodes().stopped().is_empty());
     c.until_healthy();
 }
 
@@ -452,13 +469,14 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
-        let factor = Rc::new(Cell::new(1));
-        let setup = Scenario::cluster(nodes)
+    fn setup(nodes: u16) -> Setup {
+        Scenario::cluster(nodes)
             .clients(2)
             .with(|config| config.client.timeout = 60 * SECOND)
-            .with(change);
-        let setup = setup.durable();
+    }
+
+    fn start(setup: Setup, build: u64) -> Self {
+        let factor = Rc::new(Cell::new(1));
         let s = setup.of_programs(vec![
             Scaling::<1>::program(&factor),
             Scaling::<2>::program(&factor),
@@ -467,37 +485,66 @@ impl Cluster {
         let mut cluster = Self { s, factor };
         for id in cluster.all() {
             cluster.s.node_mut(id).exempt_state();
+            cluster.s.host_mut(id).settings_mut().may_halt = build == PANICKING;
         }
-        cluster.restart_all(1, None);
+        cluster.restart_all(build, None);
         cluster.s.elect();
         cluster
     }
 
-    /// Three nodes with the panicking build, which have skipped a write.
-    fn after_a_skip() -> Self {
-        let mut c = Self::new(3, |config| config.node.limits.catch_up_entries_max = 4);
-        for id in c.all() {
-            c.s.host_mut(id).settings_mut().may_halt = true;
-        }
-        c.restart_all(PANICKING, None);
+    fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
+        Self::start(Self::setup(nodes).with(change).durable(), 1)
+    }
+
+    /// Starts nodes that panic when they add to [`CHANGED`], and opens the clients' sessions.
+    fn panicking(setup: Setup) -> Self {
+        let setup = setup.with(|config| config.node.limits.catch_up_entries_max = 4);
+        let mut c = Self::start(setup, PANICKING);
         c.s.add(1, 1);
         c.s.client(1).value(Add(1, 1));
-        let [leader, _, _] = c.s.cast();
+        c
+    }
 
-        c.s.client(0).begin(Add(CHANGED, 1));
-        c.s.run_for(SECOND);
-        let halt = c.s.applier(leader).and_then(|applier| applier.halt());
-        let index = halt.expect("the write has panicked").index;
+    /// Three durable nodes with the panicking build, which have skipped a write.
+    fn after_a_skip() -> Self {
+        let mut c = Self::panicking(Self::setup(3).durable());
+        c.halt_and_skip();
+        c
+    }
+
+    /// Sends a write that panics, and returns its index.
+    fn halt(&mut self) -> LogIndex {
+        let [leader, _, _] = self.s.cast();
+        self.s.client(0).begin(Add(CHANGED, 1));
+        self.s.run_for(SECOND);
+        let halt = self.s.applier(leader).and_then(|applier| applier.halt());
+        halt.expect("the write has panicked").index
+    }
+
+    fn halt_and_skip(&mut self) {
+        let index = self.halt();
         // These put the decision into a later Append.
         for _ in 0..20 {
-            c.s.client(1).begin(Add(1, 1));
-            c.s.run_for(MS);
+            self.s.client(1).begin(Add(1, 1));
+            self.s.run_for(MS);
         }
-        c.s.cluster_mut()
+        self.s
+            .cluster_mut()
             .command(|node, now| node.skip_entry(now, index, 0))
             .unwrap();
-        c.s.run_for(SECOND);
-        c
+        self.s.run_for(SECOND);
+    }
+
+    /// Replaces a node with one that has no data and runs `build`, and checks that it stays up.
+    #[track_caller]
+    fn rejoin(&mut self, id: u16, build: u64) {
+        self.s.node_mut(id).kill();
+        self.s.disk_mut(id).replace();
+        self.factor.set(build);
+        self.s.host_mut(id).settings_mut().build = build;
+        self.s.node_mut(id).join();
+        self.s.run_for(2 * SECOND);
+        assert_eq!(self.s.host(id).stopped(), None);
     }
 
     fn all(&self) -> std::ops::RangeInclusive<u16> {

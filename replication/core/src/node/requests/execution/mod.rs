@@ -37,7 +37,7 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
-use crate::log::settings::Skip;
+use crate::log::settings::{SKIPPED_MAX, Skip};
 use crate::message::StateHash;
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
@@ -66,6 +66,8 @@ pub(crate) struct Execution {
     /// The skip decision in effect when the state was last restored after a panic.
     revived_with: Option<SkipDecision>,
     skipped: BTreeMap<LogIndex, Skip>,
+    /// The committed skips that leaders have announced, ahead of the entries that decide them.
+    expected_skips: BTreeMap<LogIndex, Skip>,
     bundles: Bundles,
     installing: Option<LogIndex>,
     /// Index range of the snapshots requested since `installing` was last `None`.
@@ -125,6 +127,7 @@ impl Execution {
             halt: None,
             revived_with: None,
             skipped: BTreeMap::new(),
+            expected_skips: BTreeMap::new(),
             bundles: Bundles::default(),
             installing: None,
             pending_installs: 0..=0,
@@ -219,6 +222,31 @@ impl Execution {
 
     pub(crate) const fn halt(&self) -> Option<Halt> {
         self.halt
+    }
+
+    /// Whether the next entry has an announced skip that isn't committed here yet.
+    pub(crate) fn awaits_decision(&self, raft: &Consensus) -> bool {
+        let next = self.dispatched + 1;
+        self.expected_skips
+            .get(&next)
+            .is_some_and(|&parts| !raft.committed_settings().skip_at(next).contains(parts))
+    }
+
+    /// Keeps each of these entries from being executed until the decision to skip it is committed
+    /// here. A build with a fix wouldn't panic on it, and so wouldn't stop by itself.
+    pub(crate) fn expect_skips(&mut self, skips: Vec<(LogIndex, Skip)>) {
+        for (index, parts) in skips {
+            // An honest leader has no more skips than this.
+            if self.expected_skips.len() < SKIPPED_MAX || self.expected_skips.contains_key(&index) {
+                tracing::debug!(
+                    node = %self.config.me.node(),
+                    skipped = index,
+                    "the leader has announced a skipped entry, which waits for its decision"
+                );
+                let expected = self.expected_skips.entry(index).or_default();
+                *expected = expected.union(parts);
+            }
+        }
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -439,6 +467,8 @@ impl Execution {
         // Pause at each stored hash until it has been compared. Otherwise a build that behaves
         // differently could go on to execute new entries, and answer them from a wrong state.
         let last = dispatchable.min(next_hash_at);
+        let has_skips =
+            !raft.log().settings().skipped.is_empty() || !self.expected_skips.is_empty();
 
         while self.dispatched < last && !self.is_window_full() {
             let index = self.dispatched + 1;
@@ -484,7 +514,7 @@ impl Execution {
             {
                 return;
             }
-            if !log.settings().skipped.is_empty() && !self.dispatch_skip(index, raft, cx.out) {
+            if has_skips && !self.dispatch_skip(index, raft, cx.out) {
                 return;
             }
             verify!(
@@ -535,11 +565,14 @@ impl Execution {
     }
 
     /// Tells the applier what to skip at `index`, if anything. Returns `false` while the latest
-    /// decision about that entry is uncommitted.
+    /// decision about that entry is uncommitted, or isn't in our log yet.
     fn dispatch_skip(&mut self, index: LogIndex, raft: &Consensus, out: &mut Outbox) -> bool {
         let parts = raft.committed_settings().skip_at(index);
         if !parts.contains(raft.log().settings().skip_at(index)) {
             guard!("skip-not-committed");
+            return false;
+        }
+        if guard!("skip-not-received", self.awaits_decision(raft)) {
             return false;
         }
 
@@ -953,8 +986,9 @@ impl Execution {
 
     /// Puts a diverged state back into use for a recovery. Returns whether it had diverged.
     pub(crate) fn accept_state(&mut self, out: &mut Outbox) -> bool {
-        // We may never reach the lost leader's commit indexes.
+        // We may never reach the lost leader's commit indexes, or receive its decisions.
         self.lag = Lag::default();
+        self.expected_skips.clear();
 
         let diverged_at = self.divergence.diverged_at();
         self.divergence.accept(out);
@@ -1176,6 +1210,31 @@ mod tests {
             parts.commit()[..],
             [Work::Reset, Work::Skip(1, Skip::FIRST), ..]
         ));
+    }
+
+    #[test]
+    fn an_entry_waits_for_all_decisions_that_the_leader_has_announced() {
+        let both = Skip::FIRST.union(Skip::operation(1));
+        let decision = |parts| vec![settings_entry(&settings().with_skip(1, parts).unwrap())];
+        let mut parts = Parts::following(|_| {});
+        parts.execution.expect_skips(vec![(1, both)]);
+        parts.log_request(1, 2);
+        assert!(parts.commit().is_empty());
+
+        parts.extend(decision(Skip::FIRST));
+        assert!(parts.commit().is_empty());
+
+        parts.extend(decision(both));
+        assert!(matches!(parts.commit()[..], [Work::Skip(1, skip), ..] if skip == both));
+    }
+
+    #[test]
+    fn a_recovery_ends_the_wait_for_a_decision() {
+        let mut parts = Parts::following(|_| {});
+        parts.execution.expect_skips(vec![(1, Skip::FIRST)]);
+        parts.log_request(1, 2);
+        parts.execution.accept_state(&mut parts.out);
+        assert_eq!(entries(parts.commit()), [(1, false)]);
     }
 
     #[test]

@@ -39,6 +39,8 @@ impl EntryRange {
     ) -> Vec<Append> {
         let Self { range, bytes_max } = self;
         let log = raft.log();
+        // A follower waits for the decisions that we announce, so they must be sure to arrive.
+        let skipped = &raft.committed_settings().skipped;
         let mut appends: Vec<Append> = Vec::with_capacity(1);
         let mut append_len = 0;
         let mut total_len = 0;
@@ -53,7 +55,9 @@ impl EntryRange {
             } else {
                 None
             };
-            let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
+            let skip = skipped.get(&index);
+            let skip_len = skip.map_or(0, |_| Append::SKIP_LEN);
+            let item_len = ENTRY_LEN + 1 + skip_len + body.as_ref().map_or(0, Bytes::len);
 
             // An Append states one term for all its entries.
             let is_same_term = appends
@@ -81,6 +85,9 @@ impl EntryRange {
                     entry: record.entry,
                     body,
                 });
+                if let Some(&parts) = skip {
+                    append.skips.push((index, parts));
+                }
             }
         }
 
@@ -98,6 +105,7 @@ pub(super) fn empty_append_after(prev: LogIndex, raft: &Consensus) -> Append {
         arm: 0,
         entries_term: prev_term,
         entries: AppendEntries::default(),
+        skips: Vec::new(),
     }
 }
 
