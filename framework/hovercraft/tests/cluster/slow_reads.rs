@@ -106,8 +106,12 @@ fn the_status_has_the_calls_and_time_of_each_method() {
 
         cluster.until(|| {
             let statuses = cluster.statuses();
-            let total =
-                |name: &str| -> u64 { statuses.iter().map(|status| counter(status, name)).sum() };
+            // A node whose applier is busy sends its previous report, which is empty at first.
+            let total = |name: &str| -> u64 {
+                let counters = statuses.iter().flat_map(|status| &status.counters);
+                let named = counters.filter(|counter| counter.name == name);
+                named.map(|counter| counter.value).sum()
+            };
             total("method.calls.write") == 3
                 && total("method.answered_calls.write") == 1
                 && total("method.execution_us.report") > 0
