@@ -4,6 +4,9 @@ use prerequisites::require;
 use serde_json::Value;
 use system_tests::{Finished, items, run_lab};
 
+/// Disk reads per second. The scrubber bypasses the cache ten times a second, whatever the load.
+const SCRUBBER_READS_MAX: f64 = 11.0;
+
 fn bench(options: &str) -> Finished {
     let common = "bench state --memory-mib 0 --duration 1 --rate 50 --json";
     run_lab(common.split(' ').chain(options.split(' ')))
@@ -63,7 +66,8 @@ fn only_cold_rows_are_read_from_the_disk() {
         let options = format!("--disk cloud --nodes 1 --service {service} --rows 20000");
         let reads = |finished: &Finished, phase| {
             finished.good();
-            figure(finished, phase, "disk reads per operation")
+            let of_scrubber = SCRUBBER_READS_MAX / figure(finished, phase, "operations");
+            figure(finished, phase, "disk reads per operation") - of_scrubber
         };
         let warm = bench(&format!("{options} --phases reads"));
         assert!(reads(&warm, "reads") < 0.01, "{warm:?}");
