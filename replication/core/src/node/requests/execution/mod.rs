@@ -236,7 +236,7 @@ impl Execution {
     /// here. A build with a fix wouldn't panic on it, and so wouldn't stop by itself.
     pub(crate) fn expect_skips(&mut self, skips: Vec<(LogIndex, Skip)>) {
         for (index, parts) in skips {
-            // An honest leader has no more skips than this.
+            // A cluster has at most this many, so any more would be forged.
             if self.expected_skips.len() < SKIPPED_MAX || self.expected_skips.contains_key(&index) {
                 tracing::debug!(
                     node = %self.config.me.node(),
