@@ -136,6 +136,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
+        // False alarm: a late copy of an abandoned write reached the service as a query.
+        606_471_778_332,
         // False alarm: a replica was repaired and diverged again before it was idle.
         884_714_737_718,
         // False alarm: an older manifest met a segment header that an earlier fault had damaged.

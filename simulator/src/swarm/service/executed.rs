@@ -465,6 +465,14 @@ impl Executed {
         self.indices.get(request).into_iter().flatten().copied()
     }
 
+    /// Like [`Self::indices`], but leaves out those at which `request` ran only as a query.
+    pub(crate) fn write_indices(&self, request: &Bytes) -> impl Iterator<Item = LogIndex> {
+        self.indices(request).filter(move |&index| {
+            self.executions(index, request)
+                .any(|record| matches!(record.call.action, Action::Write(_)))
+        })
+    }
+
     /// Returns the executions of `request` at `index`, with their replies.
     pub(crate) fn answers(
         &self,

@@ -34,7 +34,12 @@ pub(super) fn find_broken_promise(
         let Receipt {
             executed, position, ..
         } = write.receipt?;
-        let index = log.indices(&write.request).next();
+        let index = match executed {
+            // A node that doesn't know the active version yet may take a late copy for a direct
+            // read. The service then rejects it as a query, which has no effect.
+            Answer::Maybe => log.write_indices(&write.request).next(),
+            _ => log.indices(&write.request).next(),
+        };
         let problem = match executed {
             // Over quota, a retry never reaches the service. After a migration, the first attempt
             // also has other bytes. The judge checks such a reply.
