@@ -90,21 +90,21 @@ impl Append {
         };
         head.emit(to);
 
-        let mut skips = self.skips.iter().peekable();
+        // Skips are very rare, so other Appends don't pay for a search at each entry.
+        if self.skips.is_empty() {
+            for item in &self.entries.0 {
+                item.emit(None, to);
+            }
+        } else {
+            self.emit_entries_with_skips(to);
+        }
+    }
+
+    #[cold]
+    fn emit_entries_with_skips(&self, to: &mut Writer) {
         for (item, index) in self.entries.0.iter().zip(self.prev + 1..) {
-            to.bytes(&item.entry.to_bytes());
-
-            let flags = if item.body.is_some() { HAS_BODY } else { 0 };
-            if let Some((_, parts)) = skips.next_if(|(skipped, _)| *skipped == index) {
-                to.u8(flags | HAS_SKIP);
-                to.u64(parts.to_bits());
-            } else {
-                to.u8(flags);
-            }
-
-            if let Some(body) = &item.body {
-                to.bytes(body);
-            }
+            let skip = self.skips.iter().find(|(skipped, _)| *skipped == index);
+            item.emit(skip.map(|&(_, parts)| parts), to);
         }
     }
 
@@ -129,17 +129,15 @@ impl Append {
 
         let mut entries = Vec::with_capacity(count);
         let mut skips = Vec::new();
-        for index in prev + 1..prev + 1 + count as u64 {
+        for _ in 0..count {
             let Some(entry) = Entry::parse(from.slice(ENTRY_LEN)?) else {
                 return Err(MessageError::BadValue("entry"));
             };
 
             let flags = from.u8()?;
-            if flags > (HAS_BODY | HAS_SKIP) {
-                return Err(MessageError::BadValue("entry's flags"));
-            }
-            if flags & HAS_SKIP != 0 {
-                skips.push((index, Skip::from_bits(from.u64()?)));
+            if flags > HAS_BODY {
+                let index = prev + 1 + entries.len() as u64;
+                parse_skip(flags, index, from, &mut skips)?;
             }
 
             let body = if flags & HAS_BODY != 0 {
@@ -169,4 +167,41 @@ impl Append {
             skips,
         })
     }
+}
+
+impl AppendEntry {
+    #[inline(always)]
+    fn emit(&self, skip: Option<Skip>, to: &mut Writer) {
+        let emit_flags = |flags, to: &mut Writer| match skip {
+            None => to.u8(flags),
+            Some(parts) => {
+                to.u8(flags | HAS_SKIP);
+                to.u64(parts.to_bits());
+            }
+        };
+
+        to.bytes(&self.entry.to_bytes());
+        match &self.body {
+            None => emit_flags(0, to),
+            Some(body) => {
+                emit_flags(HAS_BODY, to);
+                to.bytes(body);
+            }
+        }
+    }
+}
+
+/// Adds the skip that follows the `flags` of the entry at `index` to `skips`.
+#[cold]
+fn parse_skip(
+    flags: u8,
+    index: LogIndex,
+    from: &mut Reader<'_>,
+    skips: &mut Vec<(LogIndex, Skip)>,
+) -> Result<(), MessageError> {
+    if flags & !HAS_BODY != HAS_SKIP {
+        return Err(MessageError::BadValue("entry's flags"));
+    }
+    skips.push((index, Skip::from_bits(from.u64()?)));
+    Ok(())
 }
