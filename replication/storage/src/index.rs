@@ -12,7 +12,8 @@
 //! wherever entries are replaced. It also adds them at regular intervals to keep the scans short.
 //!
 //! A corrupt batch breaks this rule, because its entries are missing or stale. Readers skip such a
-//! batch. When its entries are repaired, the batch with the new copies gets its own seek point.
+//! batch. When its entries are repaired, the batch with the new copies gets its own seek point. So
+//! does a batch that follows a record in the wrong place, which a misdirected write can leave.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};

@@ -649,6 +649,9 @@ impl DiskStorage {
             // have adds anything.
             if guard!("wal-record-out-of-order", position < next) || (is_marker && position == next)
             {
+                // A reader doesn't know batch numbers. If it scanned across this record, it could
+                // take a replaced entry from it and never reach the one that we keep.
+                self.index.force_next_seek_point();
                 continue;
             }
             // Skipping a corrupt batch must not also skip one that a power loss has taken.

@@ -449,6 +449,27 @@ fn a_later_copy_of_a_batch_does_not_bring_back_a_replaced_entry() {
     assert_eq!(terms(&directory.load().1), [2]);
 }
 
+/// The replay takes the copy for the batch, which puts a replaced entry between it and the next.
+#[test]
+fn an_earlier_copy_of_a_batch_does_not_hide_the_entries_after_it() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    write_synced(&mut store, 1, &[1], 400);
+    write_synced(&mut store, 2, &[1, 1], 10);
+    write_synced(&mut store, 2, &[2], 10);
+    write_synced(&mut store, 3, &[2], 10);
+    drop(store);
+
+    let expected = directory.load().1;
+    let [_, first, _, third, fourth, ..] = records_in(&directory.segment(1)).1[..] else {
+        panic!("the segment has a summary and four batches")
+    };
+    change_file(&directory.segment(1), |bytes| {
+        bytes.copy_within(third..fourth, first);
+    });
+    assert_eq!(expected.repair(&directory), Ok(vec![1]));
+}
+
 /// Only the second segment's header still proves that the vote was persisted.
 #[test]
 fn a_lost_vote_is_damage_if_the_summary_of_the_next_segment_is_lost_too() {
