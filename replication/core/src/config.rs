@@ -250,7 +250,7 @@ pub struct SnapshotLimits {
     pub hold_entries_max: usize,
     /// Maximum bytes in those entries and their bodies.
     pub hold_bytes_max: usize,
-    /// Delay before retrying a snapshot that ran out of disk space.
+    /// Delay before retrying a snapshot that ran out of disk space, unless space is freed.
     pub retry_after: Duration,
 }
 

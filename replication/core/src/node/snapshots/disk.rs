@@ -35,6 +35,10 @@ impl Disk {
         self.space = Some(space);
     }
 
+    pub(super) fn available(&self) -> u64 {
+        self.space.map_or(u64::MAX, |space| space.available)
+    }
+
     pub(crate) fn shortfall_above_floor(&self, bytes: u64) -> u64 {
         self.space.map_or(0, |space| space.shortfall_for(bytes))
     }

@@ -87,9 +87,13 @@ enum State {
     Saving {
         progress: SaveProgress,
         covered: Growth,
+        /// Free disk space before the save, in bytes.
+        available: u64,
     },
     Backoff {
         until: Instant,
+        /// Free disk space before the failed save, in bytes.
+        available: u64,
     },
     /// The log is incomplete, so there is no state to save.
     Suspended,
@@ -178,7 +182,7 @@ impl Snapshots {
     }
 
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
-        if matches!(self.state, State::Backoff { until } if now >= until) {
+        if matches!(self.state, State::Backoff { until, .. } if now >= until) {
             self.state = State::Idle;
         }
         self.pacer.tick(now);
@@ -382,6 +386,7 @@ impl Snapshots {
             progress: SaveProgress { index, bytes: 0 },
             // The WAL keeps growing during the save, which covers only what it holds now.
             covered: self.wal.unsaved(),
+            available: self.disk.available(),
         };
         self.pacer.start(cx.now);
         let meta = build_meta(cx.now, index, term, cx.raft, bodies).emit();
@@ -429,7 +434,12 @@ impl Snapshots {
         error: Option<StorageError>,
         out: &mut Outbox,
     ) {
-        let Some(SaveProgress { index, .. }) = self.save_progress() else {
+        let State::Saving {
+            progress: SaveProgress { index, .. },
+            available,
+            ..
+        } = self.state
+        else {
             return;
         };
         let Some(error) = error else {
@@ -439,6 +449,7 @@ impl Snapshots {
 
         self.state = State::Backoff {
             until: now + self.config.limits.snapshots.retry_after,
+            available,
         };
 
         let node = self.config.me.node();
@@ -645,6 +656,14 @@ impl Snapshots {
             );
             out.stop(StorageError::Full(detail.into()).into());
             return;
+        }
+
+        // Once someone has freed space, the WAL could use it all up before the backoff ends. We
+        // ignore small changes, or a busy neighbour would make us write one file after another.
+        if let State::Backoff { available, .. } = self.state
+            && space.available.saturating_sub(available) >= space.floor()
+        {
+            self.state = State::Idle;
         }
 
         let had_enough_space = self.shortfall_for_file() == 0;

@@ -40,6 +40,24 @@ fn one_save_starts_when_the_wal_has_grown_and_the_next_after_a_backoff_if_it_fai
 }
 
 #[test]
+fn a_save_that_did_not_fit_is_repeated_as_soon_as_space_is_freed() {
+    let mut parts = executed(3);
+    measure(&mut parts, DISK.reserve());
+    assert!(saves(&mut parts, START));
+    measure(&mut parts, DISK.floor());
+    let error = StorageError::Full(String::new().into());
+    parts
+        .snapshots
+        .handle_not_saved(START, Some(error), &mut parts.out);
+
+    // The first of these only returns the space of the abandoned file.
+    for (freed, is_enough) in [(0, false), (DISK.floor() - 1, false), (DISK.floor(), true)] {
+        measure(&mut parts, DISK.reserve() + freed);
+        assert_eq!(saves(&mut parts, START), is_enough, "{freed} bytes");
+    }
+}
+
+#[test]
 fn a_save_that_was_dropped_without_an_error_is_repeated_immediately() {
     let mut parts = executed(3);
     assert!(saves(&mut parts, START));
