@@ -401,6 +401,15 @@ pub(super) fn membership_entry(next: &Membership) -> AppendEntry {
     }
 }
 
+/// The entry that changes the settings to `next`.
+pub(super) fn settings_entry(next: &Settings) -> AppendEntry {
+    let body = next.emit();
+    AppendEntry {
+        entry: Entry::settings(body.len(), START),
+        body: Some(body),
+    }
+}
+
 /// No-op entries.
 pub(super) fn blanks(count: usize) -> Vec<AppendEntry> {
     vec![

@@ -35,8 +35,7 @@ pub(super) fn find_broken_promise(
             executed, position, ..
         } = write.receipt?;
         let index = match executed {
-            // A node that doesn't know the active version yet may take a late copy for a direct
-            // read. The service then rejects it as a query, which has no effect.
+            // A late copy may reach the service as a query. That is rejected, and has no effect.
             Answer::Maybe => log.write_indices(&write.request).next(),
             _ => log.indices(&write.request).next(),
         };

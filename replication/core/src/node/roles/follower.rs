@@ -1229,7 +1229,6 @@ mod tests {
 
     use super::*;
     use crate::config::Mode;
-    use crate::log::entry::Entry;
     use crate::message::PeerHelloAck;
     use crate::node::context::context;
     use crate::node::fixture::*;
@@ -1434,11 +1433,7 @@ mod tests {
             config.limits.window_entries_max = 3;
         });
         parts.execution.expect_skips(vec![(1, crate::Skip::FIRST)]);
-        let body = settings().with_skip(1, crate::Skip::FIRST).unwrap().emit();
-        let decision = AppendEntry {
-            entry: Entry::settings(body.len(), START),
-            body: Some(body),
-        };
+        let decision = settings_entry(&settings().with_skip(1, crate::Skip::FIRST).unwrap());
 
         let committed = |prev, entries| {
             let append = append(prev, entries);
@@ -1496,11 +1491,7 @@ mod tests {
         );
 
         parts.insert_request(1);
-        let body = settings().with_skip(1, crate::Skip::FIRST).unwrap().emit();
-        let decision = AppendEntry {
-            entry: Entry::settings(body.len(), START),
-            body: Some(body),
-        };
+        let decision = settings_entry(&settings().with_skip(1, crate::Skip::FIRST).unwrap());
         assert_eq!(
             deliver(
                 &mut parts,

@@ -636,15 +636,10 @@ mod tests {
     fn a_request_is_no_copy_of_an_entry_of_an_earlier_cluster() {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
-        let body = Settings {
+        parts.extend(vec![settings_entry(&Settings {
             cluster: ClusterId(2 << 32 | 1),
             ..settings()
-        }
-        .emit();
-        parts.extend(vec![AppendEntry {
-            entry: Entry::settings(body.len(), START),
-            body: Some(body),
-        }]);
+        })]);
 
         assert_eq!(
             parts

@@ -1014,7 +1014,6 @@ mod tests {
     use super::*;
     use crate::applier::Cause;
     use crate::config::BuildInfo;
-    use crate::log::settings::Settings;
     use crate::log::tick_entry::TickEntry;
     use crate::message::AppendEntry;
     use crate::node::context::context;
@@ -1365,13 +1364,5 @@ mod tests {
             &mut parts.out,
         );
         assert_broken(parts.execution.check(parts.replica.raft()), "not committed");
-    }
-
-    fn settings_entry(settings: &Settings) -> AppendEntry {
-        let body = settings.emit();
-        AppendEntry {
-            entry: Entry::settings(body.len(), START),
-            body: Some(body),
-        }
     }
 }

@@ -892,7 +892,6 @@ impl Leader {
 mod tests {
     use super::*;
     use crate::Format;
-    use crate::log::entry::Entry;
     use crate::log::settings::Settings;
     use crate::node::context::context;
     use crate::node::fixture::*;
@@ -918,15 +917,10 @@ mod tests {
         ] {
             let (mut parts, leader) = Parts::leading(|_| {});
             let service = Arc::new(settings().service.with_version(version).with_format(format));
-            let body = Settings {
+            parts.extend(vec![settings_entry(&Settings {
                 service,
                 ..settings()
-            }
-            .emit();
-            parts.extend(vec![AppendEntry {
-                entry: Entry::settings(body.len(), START),
-                body: Some(body),
-            }]);
+            })]);
 
             assert_eq!(
                 leader.may_order(&parts.replica, &parts.peers),
