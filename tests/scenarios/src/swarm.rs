@@ -136,6 +136,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
+        // A misplaced copy of a WAL batch made a reader find a replaced entry instead of a new one.
+        18_442_241_717_397_148_642,
+        // Space was freed, but the WAL used it up before a failed snapshot was retried.
+        135_589_631_311,
         // False alarm: a late copy of an abandoned write reached the service as a query.
         606_471_778_332,
         // False alarm: a replica was repaired and diverged again before it was idle.
