@@ -1,4 +1,4 @@
-// Has node-redis discover its sentinels from one front end, then kills them one by one. Arguments:
+// Has node-redis discover its sentinels from one front end, then kills the masters. Arguments:
 // the package name, the binary, its configuration file, and a directory.
 
 const assert = require("node:assert/strict");
@@ -9,6 +9,8 @@ const { setTimeout: sleep } = require("node:timers/promises");
 
 const [library, program, config, directory] = process.argv.slice(2);
 const { createClient, createSentinel } = require(library);
+const { version } = require(`${library}/package.json`);
+const host = "127.0.0.1";
 const started = [];
 process.on("exit", () => started.forEach((frontEnd) => frontEnd.kill()));
 setTimeout(() => assert.fail("the client hangs"), 120_000).unref();
@@ -21,29 +23,48 @@ async function start(name) {
   const frontEnd = spawn(program, ["redis", ...options], { stdio: ["ignore", "pipe", "inherit"] });
   started.push(frontEnd);
   const [line] = await once(frontEnd.stdout, "data");
-  return [Number(String(line).split(":").pop()), frontEnd];
+  return { port: Number(String(line).split(":").pop()), frontEnd };
+}
+
+// Repeats a SENTINEL command until `isReady` accepts the reply.
+async function poll(port, command, isReady) {
+  const asker = await createClient({ socket: { host, port }, password: "watch" }).connect();
+  while (!isReady(await asker.sendCommand(["SENTINEL", ...command]))) await sleep(50);
+  await asker.close();
 }
 
 async function check(RESP) {
   const name = `node${process.pid}-${RESP}`;
-  const frontEnds = new Map(await Promise.all([start(name), start(name), start(name)]));
-  const first = { host: "127.0.0.1", port: frontEnds.keys().next().value };
-  // The client adopts the list of whichever sentinel it asks, so they must all know each other.
-  for (const port of frontEnds.keys()) {
-    const asker = await createClient({ socket: { ...first, port }, password: "watch", RESP }).connect();
-    while ((await asker.sendCommand(["SENTINEL", "sentinels", name])).length < 2) await sleep(50);
-    await asker.close();
+  // In the order in which they become the master.
+  const frontEnds = [];
+  while (frontEnds.length < 4) {
+    frontEnds.push(await start(name));
+    await poll(frontEnds.at(-1).port, ["get-master-addr-by-name", name], (master) => master !== null);
   }
+  // The client adopts the list of whichever sentinel it asks, so they must all know each other.
+  for (const { port } of frontEnds) await poll(port, ["sentinels", name], (others) => others.length === 3);
 
-  const passwords = { nodeClientOptions: { password: "data" }, sentinelClientOptions: { password: "watch" } };
-  const client = createSentinel({ name, sentinelRootNodes: [first], RESP, ...passwords });
+  // Version 5 needs the setting from the guide. If a sentinel names a master that has just died,
+  // it otherwise dials that address forever.
+  const socket = version.startsWith("5.") ? { reconnectStrategy: false } : {};
+  const client = createSentinel({
+    name,
+    RESP,
+    sentinelRootNodes: [{ host, port: frontEnds[0].port }],
+    nodeClientOptions: { password: "data", socket },
+    sentinelClientOptions: { password: "watch" },
+  });
   client.on("error", () => {});
   await client.connect();
   assert.equal(await client.incr(name), 1);
-  for (const count of [2, 3]) {
-    const master = frontEnds.get(client.getMasterNode().port);
-    master.kill("SIGKILL");
-    await once(master, "exit");
+
+  // The second time, the successor dies before it takes over, so it's named when it's already dead.
+  for (const [count, victims] of [[2, frontEnds.slice(0, 1)], [3, frontEnds.slice(1, 3)]]) {
+    assert.equal(client.getMasterNode().port, victims[0].port);
+    for (const { frontEnd } of victims) {
+      frontEnd.kill("SIGKILL");
+      await Promise.all([once(frontEnd, "exit"), sleep(victims.length > 1 ? 1200 : 0)]);
+    }
     while (!(await client.get(name).catch(() => sleep(50))));
     assert.equal(await client.incr(name), count);
   }
@@ -51,6 +72,6 @@ async function check(RESP) {
 }
 
 check(2).then(() => check(3)).then(() => {
-  console.log(`node-redis ${require(`${library}/package.json`).version} failed over`);
+  console.log(`node-redis ${version} failed over`);
   process.exit();
 });
