@@ -64,7 +64,8 @@ impl ClusterArgs {
     /// Like [`load`](Self::load), but waits until a node's name resolves. Use it in a server, which
     /// may start before the nodes do.
     ///
-    /// Fails if one of `signals` arrives first.
+    /// If one of `signals` arrives first, this returns an error with exit code 0, because being
+    /// asked to stop is no failure for a server.
     pub fn load_when_resolved(&self, signals: &mut StopSignals) -> Result<ClusterConfig, Failure> {
         load_when_resolved(&find_config(self.config.as_deref())?, signals)
     }
@@ -251,7 +252,8 @@ pub(crate) fn load_when_resolved(
     loop {
         let loaded = ClusterConfig::load(path);
         if signals.take_pending() {
-            return Err(Failure::new("stopped while looking up the nodes' names"));
+            tracing::info!("stopping");
+            return Err(Failure::stopped());
         }
         match loaded {
             Ok(config) => {

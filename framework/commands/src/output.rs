@@ -14,6 +14,7 @@ use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Execute
 
 use crate::naming::with_binary_name;
 
+const EXIT_SUCCESS: u8 = 0;
 /// The exit code for a failed command or check.
 pub const EXIT_FAILED: u8 = 1;
 /// Invalid arguments or configuration. Matches clap's code.
@@ -61,6 +62,15 @@ impl Failure {
         Self {
             is_interrupted: true,
             ..Self::new("interrupted")
+        }
+    }
+
+    /// For a server that was asked to stop while it was starting. It exits silently with code 0,
+    /// as it would a moment later, because a supervisor takes any other code for a crash.
+    pub(crate) fn stopped() -> Self {
+        Self {
+            code: EXIT_SUCCESS,
+            ..Self::new("stopped while starting")
         }
     }
 
@@ -123,7 +133,9 @@ impl Failure {
 
     /// Prints the failure to stderr and returns its exit code.
     pub fn report(&self) -> ExitCode {
-        tell(self);
+        if self.code != EXIT_SUCCESS {
+            tell(self);
+        }
         ExitCode::from(self.code)
     }
 }

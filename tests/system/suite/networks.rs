@@ -468,13 +468,10 @@ fn a_server_waits_for_the_names_of_the_nodes() {
         });
     }
 
-    let [http, (mut redis, _), archiver] = servers;
+    let [http, (mut redis, log), archiver] = servers;
     signal(redis.id(), libc::SIGTERM);
-    assert_eq!(
-        redis.wait().unwrap().code(),
-        Some(1),
-        "it handles the signal"
-    );
+    assert_eq!(redis.wait().unwrap().code(), Some(0), "a stop is no crash");
+    assert!(!has_logged(&log, "error:"));
 
     fs::write(HOSTS, names).unwrap();
     for ((mut server, log), text) in [(http, "listening on"), (archiver, "up to date")] {
