@@ -64,8 +64,8 @@ impl ClusterArgs {
     /// Like [`load`](Self::load), but waits until a node's name resolves. Use it in a server, which
     /// may start before the nodes do.
     ///
-    /// If one of `signals` arrives first, this returns an error with exit code 0, because being
-    /// asked to stop is no failure for a server.
+    /// If SIGINT or SIGTERM arrives first, the process exits with code 0, without running
+    /// destructors.
     pub fn load_when_resolved(&self, signals: &mut StopSignals) -> Result<ClusterConfig, Failure> {
         load_when_resolved(&find_config(self.config.as_deref())?, signals)
     }
@@ -249,28 +249,25 @@ pub(crate) fn load_when_resolved(
     const ATTEMPTS_PER_WARNING: u64 = 60;
 
     let mut attempts = 0;
-    loop {
-        let loaded = ClusterConfig::load(path);
-        if signals.take_pending() {
-            tracing::info!("stopping");
-            return Err(Failure::stopped());
+    signals.exit_during(|| {
+        loop {
+            match ClusterConfig::load(path) {
+                Ok(config) => {
+                    warn_if_key_expires(&config);
+                    return Ok(config);
+                }
+                Err(error) if error.kind() != ConfigErrorKind::LookUp => {
+                    return Err(Failure::usage(error));
+                }
+                Err(error) if attempts % ATTEMPTS_PER_WARNING == 0 => {
+                    tracing::warn!("{error}; waiting until the name of a node resolves");
+                }
+                Err(_) => {}
+            }
+            attempts += 1;
+            std::thread::sleep(RETRY_DELAY);
         }
-        match loaded {
-            Ok(config) => {
-                warn_if_key_expires(&config);
-                return Ok(config);
-            }
-            Err(error) if error.kind() != ConfigErrorKind::LookUp => {
-                return Err(Failure::usage(error));
-            }
-            Err(error) if attempts % ATTEMPTS_PER_WARNING == 0 => {
-                tracing::warn!("{error}; waiting until the name of a node resolves");
-            }
-            Err(_) => {}
-        }
-        attempts += 1;
-        std::thread::sleep(RETRY_DELAY);
-    }
+    })
 }
 
 fn warn_if_key_expires(config: &ClusterConfig) {

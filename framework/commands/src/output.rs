@@ -14,7 +14,6 @@ use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Execute
 
 use crate::naming::with_binary_name;
 
-const EXIT_SUCCESS: u8 = 0;
 /// The exit code for a failed command or check.
 pub const EXIT_FAILED: u8 = 1;
 /// Invalid arguments or configuration. Matches clap's code.
@@ -62,15 +61,6 @@ impl Failure {
         Self {
             is_interrupted: true,
             ..Self::new("interrupted")
-        }
-    }
-
-    /// For a server that was asked to stop while it was starting. It exits silently with code 0,
-    /// as it would a moment later, because a supervisor takes any other code for a crash.
-    pub(crate) fn stopped() -> Self {
-        Self {
-            code: EXIT_SUCCESS,
-            ..Self::new("stopped while starting")
         }
     }
 
@@ -133,9 +123,7 @@ impl Failure {
 
     /// Prints the failure to stderr and returns its exit code.
     pub fn report(&self) -> ExitCode {
-        if self.code != EXIT_SUCCESS {
-            tell(self);
-        }
+        tell(self);
         ExitCode::from(self.code)
     }
 }

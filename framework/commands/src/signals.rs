@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::flag::register_conditional_shutdown;
 use signal_hook::iterator::Signals;
 
 use crate::output::Failure;
@@ -14,19 +15,44 @@ use crate::output::Failure;
 /// Signals that arrive between `listen` and `forward` are queued, so a process can be stopped while
 /// it's still starting.
 #[derive(Debug)]
-pub struct StopSignals(Signals);
+pub struct StopSignals {
+    signals: Signals,
+    exits_immediately: Arc<AtomicBool>,
+}
 
 impl StopSignals {
     /// Installs the signal handlers.
     pub fn listen() -> Result<Self, Failure> {
-        Signals::new([SIGINT, SIGTERM, SIGHUP])
-            .map(Self)
-            .map_err(signal_failure)
+        let signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(signal_failure)?;
+        let exits_immediately = Arc::new(AtomicBool::new(false));
+        for signal in [SIGINT, SIGTERM] {
+            register_conditional_shutdown(signal, 0, Arc::clone(&exits_immediately))
+                .map_err(signal_failure)?;
+        }
+        Ok(Self {
+            signals,
+            exits_immediately,
+        })
+    }
+
+    /// Calls `wait`, and exits with code 0 if the process is asked to stop before that returns.
+    ///
+    /// This is for a server that waits for DNS at startup, when it has nothing to clean up. Its
+    /// supervisor would take another code for a crash. We can't leave it to the signal's default
+    /// action either, because the first process of a container has none.
+    pub(crate) fn exit_during<T>(&mut self, wait: impl FnOnce() -> T) -> T {
+        self.exits_immediately.store(true, Ordering::SeqCst);
+        if self.take_pending() {
+            std::process::exit(0);
+        }
+        let result = wait();
+        self.exits_immediately.store(false, Ordering::SeqCst);
+        result
     }
 
     /// Drains pending signals, and returns whether any asks the process to stop.
     pub fn take_pending(&mut self) -> bool {
-        self.0.pending().any(|signal| signal != SIGHUP)
+        self.signals.pending().any(|signal| signal != SIGHUP)
     }
 
     pub(crate) fn into_flag(self) -> Result<Arc<AtomicBool>, Failure> {
@@ -42,7 +68,7 @@ impl StopSignals {
     /// tools.
     pub fn forward(mut self, stop: impl Fn() + Send + 'static) -> Result<(), Failure> {
         let forward = move || {
-            for signal in self.0.forever() {
+            for signal in self.signals.forever() {
                 if signal == SIGHUP {
                     tracing::info!("ignoring SIGHUP; send SIGTERM to stop this process");
                     continue;

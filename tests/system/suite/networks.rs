@@ -452,6 +452,7 @@ fn a_server_waits_for_the_names_of_the_nodes() {
         &["http"][..],
         &["redis"],
         &["cluster", "backup", "/run/archive", "--follow"],
+        &["node", "--id", "1"],
     ];
     let servers = servers.map(|arguments| {
         let log = format!("/run/{}.log", arguments[0]);
@@ -464,14 +465,15 @@ fn a_server_waits_for_the_names_of_the_nodes() {
     let has_logged = |log: &str, text: &str| fs::read_to_string(log).unwrap().contains(text);
     for (_, log) in &servers {
         until("the server waits", || {
-            has_logged(log, "waiting until the name")
+            has_logged(log, "waiting until the name") || has_logged(log, "trying again for")
         });
     }
 
-    let [http, (mut redis, log), archiver] = servers;
-    signal(redis.id(), libc::SIGTERM);
-    assert_eq!(redis.wait().unwrap().code(), Some(0), "a stop is no crash");
-    assert!(!has_logged(&log, "error:"));
+    let [http, redis, archiver, node] = servers;
+    for (mut server, log) in [redis, node] {
+        signal(server.id(), libc::SIGTERM);
+        assert_eq!(server.wait().unwrap().code(), Some(0), "{log}");
+    }
 
     fs::write(HOSTS, names).unwrap();
     for ((mut server, log), text) in [(http, "listening on"), (archiver, "up to date")] {

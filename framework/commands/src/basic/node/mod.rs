@@ -67,8 +67,10 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
     let id = NodeId(args.id);
-    let mut config =
-        ClusterConfig::load_for_node(&args.config, id, DNS_TIMEOUT).map_err(Failure::usage)?;
+    let mut signals = StopSignals::listen()?;
+    let mut config = signals
+        .exit_during(|| ClusterConfig::load_for_node(&args.config, id, DNS_TIMEOUT))
+        .map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
         entry.accept_changed_replies = args.accept_changed_replies.or(entry.accept_changed_replies);
@@ -82,7 +84,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
 
     let to_failure = |error| node_failure(&config, id, &error);
-    let signals = StopSignals::listen()?;
     if let Some(entry) = config.entry(id) {
         bypass::attach_and_drop_capabilities(&config, &entry.advertised())?;
     }
