@@ -336,10 +336,13 @@ impl Membership {
         Ok((id, next))
     }
 
-    /// Binds member `id` to the process with `boot_id`.
+    /// Binds member `id` to the process with `boot_id`, which runs on the host `name`.
     #[must_use]
-    pub fn claimed_by(mut self, id: MemberId, boot_id: u64) -> Self {
+    pub fn claimed_by(mut self, id: MemberId, boot_id: u64, name: Option<&HostName>) -> Self {
         self.boot_ids.insert(id, boot_id);
+        // The member would report its name itself, but only once it has caught up. If it loses its
+        // data and moves before then, the name is all that identifies its replacement.
+        self.names.extend(name.map(|name| (id, name.clone())));
         self
     }
 

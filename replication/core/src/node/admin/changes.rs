@@ -268,11 +268,11 @@ impl ChangePlanner<'_> {
         let Applicant {
             node,
             addresses,
+            ref name,
             boot_id,
             last_incarnation,
             learner,
             join,
-            ..
         } = *applicant;
 
         let latest = self.raft().membership();
@@ -287,7 +287,7 @@ impl ChangePlanner<'_> {
             }
 
             let (id, next) = latest.with_learner(node, addresses, !learner, last_incarnation)?;
-            return self.propose_membership(&next.claimed_by(id, boot_id));
+            return self.propose_membership(&next.claimed_by(id, boot_id, name.as_ref()));
         };
 
         let member_boot_id = latest.boot_ids.get(&id).copied();
@@ -308,9 +308,10 @@ impl ChangePlanner<'_> {
             Err(ChangeError::Outdated(node).into())
         } else if member_boot_id == Some(UNCLAIMED) {
             // No process has used this identity yet, so there are no promises to break.
-            let next = latest
-                .with_addresses(&[(id, addresses)])?
-                .claimed_by(id, boot_id);
+            let next =
+                latest
+                    .with_addresses(&[(id, addresses)])?
+                    .claimed_by(id, boot_id, name.as_ref());
             self.propose_membership(&next)
         } else {
             self.check_can_replace(id, applicant)?;
@@ -932,6 +933,7 @@ mod tests {
     use super::*;
     use crate::applier::{Cause, Halt};
     use crate::id::{ClusterId, Incarnation};
+    use crate::membership::HostName;
     use crate::node::fixture::*;
 
     fn changes<'a>(
@@ -1057,6 +1059,42 @@ mod tests {
             (admit(4, 4, 0, false), ChangeError::NotListed(NodeId(4))),
         ] {
             assert_eq!(refused, Err(error.into()));
+        }
+    }
+
+    /// A learner reports its name only once its log lists it. A pod that is rescheduled before then
+    /// comes back without data, at another address.
+    #[test]
+    fn a_learner_that_never_caught_up_is_replaced_by_a_process_with_its_host_name() {
+        let announced = Applicant::announced(NodeId(4), addresses(4), false);
+        let first = Applicant {
+            name: HostName::parse(b"four"),
+            boot_id: 77,
+            last_incarnation: Incarnation(1),
+            ..announced.clone()
+        };
+        let second = Applicant {
+            addresses: addresses(9),
+            boot_id: 78,
+            last_incarnation: Incarnation(2),
+            join: false,
+            ..first.clone()
+        };
+
+        for applicants in [&[&first][..], &[&announced, &first]] {
+            let (mut parts, mut leader) = Parts::leading(|_| {});
+            for applicant in applicants {
+                let change = changes(&parts, Some(&leader), START).admit(applicant);
+                let Ok(Change::Propose(entry)) = change else {
+                    panic!("{applicant:?}: {change:?}")
+                };
+                parts.extend(vec![entry]);
+                parts.acknowledge(START, &mut leader, 2);
+            }
+
+            parts.acknowledge(at(101), &mut leader, 2);
+            let change = changes(&parts, Some(&leader), at(101)).admit(&second);
+            assert!(matches!(change, Ok(Change::Propose(_))), "{change:?}");
         }
     }
 
