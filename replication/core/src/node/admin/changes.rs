@@ -960,6 +960,21 @@ mod tests {
         }
     }
 
+    /// Appends the entry that `plan` must propose, and has member 2 acknowledge it.
+    #[track_caller]
+    fn replicate(
+        parts: &mut Parts,
+        leader: &mut Leader,
+        plan: impl FnOnce(ChangePlanner<'_>) -> Result<Change, CommandError>,
+    ) {
+        let change = plan(changes(parts, Some(leader), START));
+        let Ok(Change::Propose(entry)) = change else {
+            panic!("no entry was proposed: {change:?}")
+        };
+        parts.extend(vec![entry]);
+        parts.acknowledge(START, leader, 2);
+    }
+
     #[test]
     fn a_follower_refuses_a_change_and_a_recovery_and_names_its_leader() {
         let parts = Parts::following(|_| {});
@@ -1084,12 +1099,7 @@ mod tests {
         for applicants in [&[&first][..], &[&announced, &first]] {
             let (mut parts, mut leader) = Parts::leading(|_| {});
             for applicant in applicants {
-                let change = changes(&parts, Some(&leader), START).admit(applicant);
-                let Ok(Change::Propose(entry)) = change else {
-                    panic!("{applicant:?}: {change:?}")
-                };
-                parts.extend(vec![entry]);
-                parts.acknowledge(START, &mut leader, 2);
+                replicate(&mut parts, &mut leader, |changes| changes.admit(applicant));
             }
 
             parts.acknowledge(at(101), &mut leader, 2);
@@ -1119,12 +1129,9 @@ mod tests {
         let mut copies = Vec::new();
         for command in opposites.iter().flat_map(|pair| pair.iter().chain(pair)) {
             let seen = current_state(&parts);
-            let decided = changes(&parts, Some(&leader), START).plan_command(command, seen);
-            let Ok(Change::Propose(entry)) = decided else {
-                panic!("{command:?}: {decided:?}")
-            };
-            parts.extend(vec![entry]);
-            parts.acknowledge(START, &mut leader, 2);
+            replicate(&mut parts, &mut leader, |changes| {
+                changes.plan_command(command, seen)
+            });
 
             let changes = changes(&parts, Some(&leader), START);
             assert!(matches!(
@@ -1150,13 +1157,10 @@ mod tests {
             AdminCommand::Add(announced().into()),
             AdminCommand::Remove(4),
         ] {
-            let decided =
-                changes(&parts, Some(&leader), START).plan_command(&command, current_state(&parts));
-            let Ok(Change::Propose(entry)) = decided else {
-                panic!("{command:?}: {decided:?}")
-            };
-            parts.extend(vec![entry]);
-            parts.acknowledge(START, &mut leader, 2);
+            let seen = current_state(&parts);
+            replicate(&mut parts, &mut leader, |changes| {
+                changes.plan_command(&command, seen)
+            });
         }
 
         let changes = changes(&parts, Some(&leader), START);
@@ -1213,13 +1217,9 @@ mod tests {
     fn a_leaving_leader_transfers_leadership_instead_of_completing_its_removal() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         // A real leader would have inherited this entry from its predecessor.
-        let joint = changes(&parts, Some(&leader), START)
-            .propose_membership(&group().without(NodeId(1)).unwrap());
-        let Ok(Change::Propose(entry)) = joint else {
-            panic!("{joint:?}")
-        };
-        parts.extend(vec![entry]);
-        parts.acknowledge(START, &mut leader, 2);
+        replicate(&mut parts, &mut leader, |changes| {
+            changes.propose_membership(&group().without(NodeId(1)).unwrap())
+        });
         parts.acknowledge(START, &mut leader, 3);
 
         let step = changes(&parts, Some(&leader), START).next_membership_change();
