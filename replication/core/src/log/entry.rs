@@ -375,7 +375,9 @@ impl Entry {
     /// [marked](RequestHead::is_refused) it.
     #[inline]
     pub fn is_refused(&self) -> bool {
-        self.is_forbidden() || self.request.is_refused
+        // A leader never marks a read, but a damaged packet can. Sessions don't record reads, so
+        // there would be nowhere to cache the refusal.
+        self.is_forbidden() || (self.request.is_refused && !self.read_only)
     }
 
     /// Encodes the entry for the wire and the WAL.

@@ -81,6 +81,18 @@ fn a_read_runs_on_its_replier_only() {
     assert_eq!(group.nodes[1].counters().reads_executed, 1);
 }
 
+/// No leader writes such an entry, but a damaged Append can carry one. Its refusal would be cached
+/// under a seq that the session hasn't recorded.
+#[test]
+fn a_read_that_is_marked_as_refused_runs_as_a_read() {
+    let mut group = Group::new();
+    let session = group.open();
+    let (mut read, body) = group.request(2, Some((session, 1, 1)), "read");
+    read.request.is_refused = true;
+    let (effects, _) = group.apply((read, body));
+    assert_eq!(effects, [Effect::ReadElsewhere, Effect::Queried]);
+}
+
 #[test]
 fn a_read_ordered_again_is_answered_with_the_later_state() {
     let mut group = Group::new();
