@@ -6,7 +6,7 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2_udp::{Provider, ReceiveBatch, SocketId, TransmitBatch};
 
-use super::{FIRST, GROUP, PORT, Peer, address, at, bind, clock, join, network, until, xdp};
+use super::{FIRST, GROUP, PORT, Peer, address, at, bind, join, network, until, xdp};
 use crate::sys::xsk::RECEIVE_RING;
 
 const SECOND: SocketId = SocketId(1);
@@ -21,22 +21,21 @@ fn datagrams_of_every_length_use_the_rings_in_both_directions() {
     let mut client = Peer::kernel(&other);
     node.warm_up(at(2), &mut client, FIRST);
 
-    let start = clock().now();
     for len in 0..=1472 {
         let payload: Vec<u8> = (0..len).map(|at| (at * 31 + len) as u8).collect();
         client.send(at(1), &[&payload]);
         assert_eq!(node.expect(FIRST, &payload), at(2));
-        node.send(at(2), &[&payload]);
-        assert_eq!(client.expect(FIRST, &payload), at(1));
-    }
 
+        // A datagram uses the socket if it refreshes its route, or if the route has expired during
+        // a pause of this process.
+        let before = node.counters().ring_transmitted_datagrams;
+        until("a datagram of this length uses the ring", || {
+            node.send(at(2), &[&payload]);
+            assert_eq!(client.expect(FIRST, &payload), at(1));
+            node.counters().ring_transmitted_datagrams > before
+        });
+    }
     assert_eq!(node.counters().ring_received_datagrams, 1473);
-    let refreshes = clock().now().since(start).as_secs() + 1;
-    assert!(
-        node.counters().ring_transmitted_datagrams >= 1473 - refreshes,
-        "{:?}",
-        node.counters()
-    );
 }
 
 #[test]
