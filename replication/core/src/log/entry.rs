@@ -371,8 +371,8 @@ impl Entry {
             && !mutated!(ReadersWrite)
     }
 
-    /// Whether all replicas refuse the operation, because it is forbidden or the leader
-    /// [marked](RequestHead::is_refused) it.
+    /// Whether all replicas refuse this write, because it is forbidden or the leader
+    /// [marked](RequestHead::is_refused) it. Always false for a read.
     #[inline]
     pub fn is_refused(&self) -> bool {
         // A leader never marks a read, but a damaged packet can. Sessions don't record reads, so
