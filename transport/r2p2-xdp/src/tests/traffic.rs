@@ -6,7 +6,7 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2_udp::{Provider, ReceiveBatch, SocketId, TransmitBatch};
 
-use super::{FIRST, GROUP, PORT, Peer, address, at, bind, join, network, until, xdp};
+use super::{FIRST, GROUP, PORT, Peer, address, at, bind, clock, join, network, until, xdp};
 use crate::sys::xsk::RECEIVE_RING;
 
 const SECOND: SocketId = SocketId(1);
@@ -19,8 +19,10 @@ fn datagrams_of_every_length_use_the_rings_in_both_directions() {
     };
     let mut node = Peer::xdp(&host);
     let mut client = Peer::kernel(&other);
+    let start = clock().now();
     node.warm_up(at(2), &mut client, FIRST);
 
+    let mut interruptions = 0;
     for len in 0..=1472 {
         let payload: Vec<u8> = (0..len).map(|at| (at * 31 + len) as u8).collect();
         client.send(at(1), &[&payload]);
@@ -29,13 +31,27 @@ fn datagrams_of_every_length_use_the_rings_in_both_directions() {
         // A datagram uses the socket if it refreshes its route, or if the route has expired during
         // a pause of this process.
         let before = node.counters().ring_transmitted_datagrams;
+        let mut sent = 0;
         until("a datagram of this length uses the ring", || {
+            sent += 1;
             node.send(at(2), &[&payload]);
             assert_eq!(client.expect(FIRST, &payload), at(1));
             node.counters().ring_transmitted_datagrams > before
         });
+        interruptions += u128::from(sent > 1);
     }
     assert_eq!(node.counters().ring_received_datagrams, 1473);
+
+    // The route is refreshed once a second. The monitor also drops it if the kernel has reported a
+    // change, as it may on a new link, but only looks every 100 ms. A pause raises this allowance,
+    // so it can't fail the test. How long an interruption lasts depends on the monitor's thread,
+    // which is why we don't count datagrams.
+    let elapsed = clock().now().since(start).as_millis();
+    let allowance = (elapsed / 1000 + 1) + (elapsed / 100 + 1);
+    assert!(
+        interruptions <= allowance,
+        "{interruptions} lengths first used the socket, but at most {allowance} may"
+    );
 }
 
 #[test]
