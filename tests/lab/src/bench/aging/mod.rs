@@ -37,6 +37,8 @@ const NODES: u16 = 3;
 /// runs use less.
 const PERIOD_MAX: Duration = Duration::from_secs(60);
 const PERIODS_MIN: u32 = 6;
+/// How much longer than `--minutes` a run may take, if its chores are late.
+const OVERTIME_MAX: Duration = Duration::from_secs(120);
 const SAMPLES_PER_PERIOD: u32 = 6;
 /// Samples per workload. Long runs sample less often to stay within this.
 const SAMPLES_MAX: u32 = 2000;
@@ -211,7 +213,8 @@ impl Run<'_> {
         }
     }
 
-    /// Measures until the time is up. The first and last periods are free of chores.
+    /// Measures until the time is up and each cluster has done each chore. The first and last
+    /// periods are free of chores.
     fn age(&mut self) -> Result<(), Failure> {
         let duration = self.args.minutes;
         let period = self.args.period();
@@ -221,16 +224,23 @@ impl Run<'_> {
         let clock = Clock::new();
         let start = clock.now();
         let mut sample_at = Duration::ZERO;
+        let mut end = duration;
         let mut chores_started = vec![0; self.subjects.len()];
+        let mut has_chores = true;
         loop {
             let elapsed = clock.now().since(start);
-            self.bar.set_share(elapsed.div_duration_f64(duration));
-            if elapsed >= sample_at || elapsed >= duration {
+            self.bar.set_share(elapsed.div_duration_f64(end));
+            if elapsed >= sample_at || elapsed >= end {
                 sample_at += sample_every;
                 for subject in &mut self.subjects {
                     subject.sample(elapsed);
                 }
-                if elapsed >= duration {
+                if has_chores {
+                    // On a slow machine, one chore delays the next. Stopping on time would skip
+                    // the last ones, or count their cost as aging.
+                    end = (elapsed + period).clamp(duration, duration + OVERTIME_MAX);
+                }
+                if elapsed >= end {
                     return Ok(());
                 }
                 if elapsed >= sample_every {
@@ -239,6 +249,10 @@ impl Run<'_> {
                 if elapsed + 2 * period <= duration {
                     let due = elapsed.div_duration_f64(period) as usize;
                     self.start_chores(&mut chores_started, due)?;
+                } else if chores_started.iter().any(|count| *count < CHORES.len()) {
+                    self.start_chores(&mut chores_started, CHORES.len())?;
+                } else if has_chores {
+                    has_chores = !self.subjects.iter().all(Subject::is_settled);
                 }
             }
             if !self.watch()? {
