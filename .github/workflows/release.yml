@@ -1,4 +1,4 @@
-# Makes a release from a tag such as v0.1.0. Its steps are the scripts in deploy/release, whose
+# Makes a release from a tag such as v0.2.0. Its steps are the scripts in deploy/release, whose
 # README explains them, and deploy/release/rehearse runs the same scripts without publishing.
 #
 # This workflow has never run on GitHub.

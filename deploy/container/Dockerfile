@@ -1,4 +1,4 @@
-# From the project's root: docker build -f deploy/container/Dockerfile -t hovercraft:0.1.0 .
+# From the project's root: docker build -f deploy/container/Dockerfile -t hovercraft:0.2.0 .
 #
 # That compiles the project. To use a binary that you already have, add
 # `--build-context prebuilt=DIRECTORY`. The binary must be named PROGRAM, and run on Debian 12 with

@@ -3,7 +3,7 @@ kind: Kustomization
 resources: [service.yaml, statefulset.yaml, disruption-budget.yaml, archive.yaml]
 images:
   # Add `newName` with the name of the image in your registry.
-  - {name: hovercraft, newTag: 0.1.0}
+  - {name: hovercraft, newTag: 0.2.0}
 # After changing the image, the configuration or the key, run ../update.
 configMapGenerator:
   - {name: hovercraft, files: [cluster.toml]}

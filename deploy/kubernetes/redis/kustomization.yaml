@@ -4,7 +4,7 @@ kind: Kustomization
 resources: [../base, front-ends.yaml]
 images:
   # Set `newName` to the name of the image in your registry.
-  - {name: hovercraft, newName: hovercraft-redis, newTag: 0.1.0}
+  - {name: hovercraft, newName: hovercraft-redis, newTag: 0.2.0}
 patches:
   - target: {kind: StatefulSet, name: hovercraft}
     patch: |

@@ -14,7 +14,7 @@ from .paths import ROOT, SHARED, SOURCE, TOOLS, program
 from .shell import sh, wait_for
 
 BASE = "rust:1-bookworm"
-IMAGES = "hovercraft:0.1.0 hovercraft:0.1.1 hovercraft-redis:0.1.0 busybox:1.37.0 pause:1"
+IMAGES = "hovercraft:0.2.0 hovercraft:0.2.1 hovercraft-redis:0.2.0 busybox:1.37.0 pause:1"
 CACHE = TOOLS / "images"
 CACHED_ARCHIVES = 3
 
@@ -28,8 +28,8 @@ UNUSED = """
 def archive():
     """Returns a file in SHARED with IMAGES, as `docker save` writes it. Call this in the sandbox.
 
-    Ours come from the shipped Dockerfile and the binary under test. 0.1.1 is another name for
-    0.1.0, to update to. Later runs reuse the file until one of its inputs changes.
+    Ours come from the shipped Dockerfile and the binary under test. 0.2.1 is another name for
+    0.2.0, to update to. Later runs reuse the file until one of its inputs changes.
     """
     shared = SHARED / "images.tar"
     cached = CACHE / f"{hash_of_inputs()}.tar"
@@ -80,8 +80,8 @@ def build(name):
         build() {{
             docker build -f deploy/container/Dockerfile --build-context prebuilt=../prebuilt "$@" .
         }}
-        build -t hovercraft:0.1.0 -t hovercraft:0.1.1
-        build -t hovercraft-redis:0.1.0 --build-arg REDIS=yes
+        build -t hovercraft:0.2.0 -t hovercraft:0.2.1
+        build -t hovercraft-redis:0.2.0 --build-arg REDIS=yes
         docker save -o /shared/{name} {IMAGES}
         chmod 644 /shared/{name}
     """, timeout=900)

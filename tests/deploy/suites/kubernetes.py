@@ -223,7 +223,7 @@ class Base(EveryOverlay, Deployment):
 
     def switch_image(self):
         """Names the other of our two images in the manifests, and returns it."""
-        self.set_image_tag("0.1.1" if self.image_tag() == "0.1.0" else "0.1.0")
+        self.set_image_tag("0.2.1" if self.image_tag() == "0.2.0" else "0.2.0")
         return f"hovercraft:{self.image_tag()}"
 
     def assert_image(self, image):

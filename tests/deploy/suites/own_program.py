@@ -75,7 +75,7 @@ class Book(unittest.TestCase):
         started = time.monotonic()
         laptop.run(BUILD, directory="book", timeout=2400)
         print(f"    the build took {time.monotonic() - started:.0f} s")
-        self.assertRegex(laptop.run("docker run --rm book:0.1.0 --version"), "^book ")
+        self.assertRegex(laptop.run("docker run --rm book:0.2.0 --version"), "^book ")
 
         # Compose passes the same arguments, so it finds the binary in Docker's cache.
         self.assertEqual(laptop.run(START, directory="book", timeout=900).splitlines()[-1], "3")

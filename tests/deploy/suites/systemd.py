@@ -23,7 +23,7 @@ NEEDS = ["hosts", "cargo-deb", "readelf"]
 
 # Two versions of the package, each in a directory of its own. Both hold the binary under test.
 PACKAGES = TOOLS / "debian"
-OLD, NEW = "0.1.0", "0.1.1"
+OLD, NEW = "0.2.0", "0.2.1"
 
 OPERATING = "docs/operations/operating.md"
 UNDO = "docs/operations/undo.md"
@@ -114,7 +114,7 @@ class Machine(Host):
 class Deployment(unittest.TestCase):
     """Sets up the first cluster, with the shipped cluster.toml and the archiver on node-1."""
 
-    # Debian's installer maps a machine's own name to 127.0.1.1, so these machines don't know the
+    # Debian's installer maps a machine's own name to 127.0.2.1, so these machines don't know the
     # address at which others reach them. node-3 differs, so that both kinds have to work together.
     NAMED_BY_INSTALLER = {1, 2}
 
@@ -152,7 +152,7 @@ class Deployment(unittest.TestCase):
         lines = ["127.0.0.1 localhost", f"{cls.one.address} archiver"]
         for machine in cls.machines:
             is_loopback = machine is reader and machine.number in cls.NAMED_BY_INSTALLER
-            lines.append(f"{'127.0.1.1' if is_loopback else machine.address} {machine.name}")
+            lines.append(f"{'127.0.2.1' if is_loopback else machine.address} {machine.name}")
         return "\n".join(lines) + "\n"
 
     @classmethod
