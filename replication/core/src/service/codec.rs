@@ -32,7 +32,11 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
 /// # Panics
 /// Same as [`encode`].
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
-    postcard::experimental::serialized_size(value).expect(SERIALIZE_FAILED)
+    try_encoded_len(value).expect(SERIALIZE_FAILED)
+}
+
+pub(crate) fn try_encoded_len<T: Serialize + ?Sized>(value: &T) -> postcard::Result<usize> {
+    postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default())
 }
 
 const SERIALIZE_FAILED: &str = "the Serialize implementation of this type returned an error";

@@ -55,7 +55,7 @@ pub(crate) fn visit_tables<T: Serialize>(
         filter: paths.search(Schema::ROOT),
         refused,
     };
-    postcard::experimental::serialized_size(&InOlderLayout { value, place }).map(drop)
+    crate::service::codec::try_encoded_len(&InOlderLayout { value, place }).map(drop)
 }
 
 #[derive(Clone, Copy)]
