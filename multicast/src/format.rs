@@ -12,12 +12,15 @@ impl Format {
     /// Format 1, from release 0.1.
     pub const FIRST: Self = Self(0);
 
+    /// Format 2, from release 0.2.
+    pub const SECOND: Self = Self(1);
+
     /// The oldest format this build can write. New clusters start with it, since some members may
     /// still run the previous release.
     pub const OLDEST: Self = Self::FIRST;
 
     /// The newest format this build supports.
-    pub const NEWEST: Self = Self::FIRST;
+    pub const NEWEST: Self = Self::SECOND;
 
     /// Returns `None` unless `number` is in `1..=64`, because acknowledgements encode it in six
     /// bits.
