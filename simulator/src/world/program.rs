@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::service::{Machine, Versions};
-use hovercraft_core::{Class, NodeId, StateMachine};
+use hovercraft_core::{Class, Format, NodeId, StateMachine};
 
 use crate::probe::Probe;
 
@@ -56,13 +56,11 @@ impl Program {
         }
     }
 
-    /// Pretends to support the next format version. The encodings don't change, so this only tests
-    /// how a cluster agrees on the switch.
+    /// Acts as a build of the previous release, which supports only the oldest format.
     #[must_use]
-    pub fn with_next_format(self) -> Self {
-        let next = self.versions.own().format().next();
+    pub fn of_previous_release(self) -> Self {
         Self {
-            versions: Arc::new(self.versions.with_format(next)),
+            versions: Arc::new(self.versions.with_format(Format::OLDEST)),
             ..self
         }
     }

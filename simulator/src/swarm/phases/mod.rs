@@ -188,7 +188,7 @@ fn observed_world(
         .old
         .as_ref()
         .is_some_and(|old| old.version() < plan.new.version());
-    let has_next_format =
+    let changes_format =
         raises_version && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
 
     let program = |age: Age| {
@@ -202,8 +202,8 @@ fn observed_world(
             build.classifier(),
             Observed::PROBE,
         );
-        if has_next_format && age == Age::New {
-            program.with_next_format()
+        if changes_format && age == Age::Old {
+            program.of_previous_release()
         } else {
             program
         }

@@ -27,7 +27,7 @@ use simulator::streams::stream;
 use simulator::swarm::options::Sampler;
 use simulator::swarm::phases::ErrorWatch;
 use simulator::swarm::{Options, StallTimer, Verdict};
-use simulator::world::{DiskConfig, StorageStep};
+use simulator::world::{DiskConfig, Program, StorageStep};
 use simulator::{Party, WorldConfig};
 
 use super::fragile::{Count, Flaw, Services};
@@ -128,10 +128,14 @@ impl Bugs {
         slot: &mut Option<Scenario>,
     ) -> Verdict {
         let services = Services::default();
+        let installed = |program: Program| match self.bug {
+            Bug::OutdatedBuild => program.of_previous_release(),
+            _ => program,
+        };
         let programs = vec![
+            installed(services.program::<1>(self.has_hash)),
+            installed(services.program::<2>(self.has_hash)),
             services.program::<1>(self.has_hash),
-            services.program::<2>(self.has_hash),
-            services.program::<1>(self.has_hash).with_next_format(),
         ];
         let setup = Scenario::cluster(self.nodes)
             .clients(CLIENTS)

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::wire::KeyEpochs;
 
+use crate::Format;
 use crate::admin::{
     AdminCommand, AdminReply, Applicant, InvalidCommand, LeaderHint, Operation, Precondition,
     Refusal, RefusalReason, parse_node_id, provisional_cluster_id,
@@ -520,7 +521,7 @@ impl ChangePlanner<'_> {
             .filter(|leader| self.can_propose_settings(leader))?;
         let current = self.raft().settings();
         let mut next = if current.service_version() == 0 {
-            self.configured_settings()
+            self.configured_settings(leader.founding_format(self.now, self.raft())?)
         } else {
             current.clone()
         };
@@ -877,10 +878,10 @@ impl ChangePlanner<'_> {
         }
     }
 
-    fn configured_settings(&self) -> Settings {
+    fn configured_settings(&self, format: Format) -> Settings {
         let limits = &self.config.limits;
         let build = self.config.service.own();
-        let service = Arc::new(build.with_format(crate::Format::OLDEST));
+        let service = Arc::new(build.with_format(format));
         Settings {
             service,
             reply_max: limits.reply_max,

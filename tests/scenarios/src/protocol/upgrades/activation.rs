@@ -118,13 +118,13 @@ impl Cluster {
         let mut config = config_of(seed, 3);
         config.node.durable = durable;
         let programs = vec![
+            program::<Sum>().of_previous_release(),
+            program::<Amounts<2, false, u8>>().of_previous_release(),
+            program::<Amounts<2, true>>().of_previous_release(),
+            program::<Amounts<2>>().of_previous_release(),
+            program::<Amounts<3>>().of_previous_release(),
             program::<Sum>(),
-            program::<Amounts<2, false, u8>>(),
-            program::<Amounts<2, true>>(),
             program::<Amounts<2>>(),
-            program::<Amounts<3>>(),
-            program::<Sum>().with_next_format(),
-            program::<Amounts<2>>().with_next_format(),
         ];
 
         let mut cluster = Self {
@@ -620,8 +620,8 @@ pub(super) fn earlier_release(seed: u64) {
     assert_eq!(formats(&mut cluster), [2; 3]);
 
     let incompatibility = Incompatibility::UnknownFormat {
-        has: Format::NEWEST,
-        needed: Format::NEWEST.next(),
+        has: Format::OLDEST,
+        needed: Format::NEWEST,
     };
     for program in [V1, V2] {
         cluster.world.node_mut(3).restart_with(program);
@@ -662,7 +662,7 @@ pub(super) fn mixed_founders(seed: u64) -> u16 {
     let mut config = config_of(seed, 3);
     config.node.durable = true;
     let program = || Program::new(|| Sum::default().into_state_machine());
-    let mut world = World::with_builds(config, vec![program(), program().with_next_format()]);
+    let mut world = World::with_builds(config, vec![program().of_previous_release(), program()]);
     for id in 1..=2 {
         world.node_mut(id).restart_with(1);
     }
@@ -685,4 +685,27 @@ fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_builds_can_use() {
         (0..4).map(mixed_founders).min() < Some(3),
         "no leader had the next release"
     );
+}
+
+/// Founds a cluster of this release, and returns the format of its first settings.
+fn founding_format(seed: u64, is_n3_down: bool) -> u8 {
+    let program = Program::new(|| Sum::default().into_state_machine());
+    let mut world = World::with_builds(config_of(seed, 3), vec![program]);
+    if is_n3_down {
+        world.node_mut(3).kill();
+    }
+    let leader = world.elect();
+    world.run_for(Duration::from_secs(2));
+
+    let settings = world.node(leader).unwrap().consensus().settings();
+    assert!(settings.is_complete() && settings.version_since == 0);
+    settings.service.format().number()
+}
+
+#[test]
+fn a_cluster_starts_in_the_newest_format_unless_a_founder_may_not_know_it() {
+    for seed in 0..3 {
+        assert_eq!(founding_format(seed, false), 2);
+        assert_eq!(founding_format(seed, true), 1);
+    }
 }

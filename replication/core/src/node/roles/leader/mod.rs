@@ -35,11 +35,13 @@ use self::read_indexes::ReadIndexes;
 use self::replicator::{Followers, Replicator};
 use self::upgrade::{Offer, Upgrade};
 use super::election::Election;
+use crate::Format;
 use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
+use crate::membership::UNCLAIMED;
 use crate::message::{
     AppendAck, AppendEntry, ForwardIds, Installed, MemberProgress, ReadIndex, ReadQuery,
 };
@@ -56,6 +58,9 @@ use crate::requests::repliers::QUEUE_MIN;
 
 /// Also gives a new leader time to hear from its followers.
 const UPGRADE_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a new cluster's leader waits for every founder to report its build.
+const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a leader with diverged or lost state waits for a follower to get ahead before handing
 /// over anyway.
@@ -771,6 +776,21 @@ impl Leader {
         Upgrade::find(&settings.service, settings.is_upgrade_held, offers)
     }
 
+    /// The newest format that all founders of a new cluster support, or `None` while one of them
+    /// may yet report its build.
+    pub(crate) fn founding_format(&self, now: Instant, raft: &Consensus) -> Option<Format> {
+        let membership = raft.membership();
+        // `cluster init` has left out such a node, whose build is checked when it joins.
+        let is_left_out = |node| {
+            let member = membership.member_of(node);
+            member.is_some_and(|(id, _)| membership.boot_ids.get(&id) == Some(&UNCLAIMED))
+        };
+        let founders = self.followers().offers(now);
+        let offers = founders.filter(|(node, _)| !is_left_out(*node));
+        let has_waited = now.since(self.elected_at) >= FOUNDERS_TIMEOUT;
+        upgrade::common_format(self.offer, offers.map(|(_, offer)| offer), has_waited)
+    }
+
     /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it.
     pub(crate) fn poll_upgrade(
         &mut self,
@@ -891,7 +911,6 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Format;
     use crate::log::settings::Settings;
     use crate::node::context::context;
     use crate::node::fixture::*;
