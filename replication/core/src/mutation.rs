@@ -284,6 +284,8 @@ mutations! {
         "A node executes entries with the session limits from its local configuration";
     NoSnapshotAtChange "no-snapshot-at-change" "docs/internals/protocol/upgrades.md#rolling-upgrade"
         "A durable node does not take a snapshot after a version change";
+    KeyForgottenEarly "key-forgotten-early" "docs/internals/protocol/sessions.md#idempotency-keys"
+        "A new idempotency key displaces others that are younger than the minimum";
     NewFieldsKept "new-fields-kept" "docs/internals/protocol/upgrades.md#rolling-upgrade"
         "New state fields keep their values when the version changes";
     UnknownRequestExecuted "unknown-request-executed" "docs/internals/protocol/upgrades.md#rolling-upgrade"

@@ -14,6 +14,10 @@ pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";
 /// Refusal of an idempotency key that is tied to another request or session.
 pub const KEY_REUSED: &str = "this idempotency key belongs to another request or session";
 
+/// Refusal of a new idempotency key, when making room for it would forget another too early.
+pub const KEYS_FULL: &str = "there is no room for another idempotency key; retry later, or raise \
+                             `limits.idempotency_bytes_max` with `cluster set`";
+
 /// Refusal of a request that an operator skipped.
 pub const SKIPPED: &str = "the request was skipped by decision of the operator";
 
@@ -56,7 +60,8 @@ pub enum CallErrorKind {
     /// The request was never sent, because the client couldn't open a session in time, or the
     /// replica can't currently serve local reads. Not executed.
     Unavailable,
-    /// The cluster or network was too overloaded to admit the request. Not executed.
+    /// The cluster or network was too overloaded to admit the request, or there was no room for its
+    /// idempotency key. Not executed.
     Overloaded,
     /// Too many requests are already waiting in this process. Not executed.
     QueueFull,
@@ -107,6 +112,7 @@ impl CallErrorKind {
     pub(crate) fn from_refusal(reason: &str) -> Self {
         match reason {
             KEY_REUSED => Self::IdempotencyKeyReused,
+            KEYS_FULL => Self::Overloaded,
             SKIPPED => Self::Skipped,
             _ if reason.starts_with(OVER_QUOTA) => Self::OverQuota,
             _ if reason.starts_with(READ_ONLY_KEY) => Self::PermissionDenied,

@@ -162,8 +162,9 @@ fn method_operation(types: &MethodTypes<'_>, tag: &str, id: &str, retry_scope: &
 
 fn idempotency_parameter(retry_scope: &str) -> Value {
     let description = format!(
-        "A write with this key is executed once. {retry_scope} The cluster remembers 65,536 keys \
-         for 24 hours. Each client key has its own."
+        "A write with this key is executed once. {retry_scope} The cluster remembers a key \
+         for at least two minutes, and for 24 hours while there is room. Each client key has its \
+         own."
     );
     json!({
         "name": "Idempotency-Key",

@@ -477,7 +477,7 @@ impl Replica {
     }
 
     fn exceeds_quota(&mut self) -> bool {
-        self.applier.apply_report().table_usage > self.applier.settings().quota.bytes()
+        self.applier.apply_report().table_usage > self.applier.settings().table_quota().bytes()
     }
 
     fn cluster(&self) -> ClusterId {

@@ -13,9 +13,9 @@ use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
 use hovercraft_multicast::{aggregator, shell};
 use hovercraft_runtime::metrics::telemetry::{MethodTimeCounters, OperationCounters};
 use hovercraft_runtime::metrics::{
-    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges,
-    QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges,
-    TableCounters, WatchCounters,
+    AdminCounters, DiskCounters, DiskGauges, IdempotencyCounters, IdempotencyGauges, LoopCounters,
+    ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SnapshotStoreCounters,
+    SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 use r2p2::feedback::InboxCounters;
 use r2p2::server::ServerCounters;
@@ -201,6 +201,8 @@ fn declared_metrics() -> Reference {
     all.add_counters("applier", ApplierCounters::describe());
     all.add_counters("applier", QueueCounters::describe());
     all.add_gauges("applier", QueueGauges::describe());
+    all.add_counters("idempotency", IdempotencyCounters::describe());
+    all.add_gauges("idempotency", IdempotencyGauges::describe());
     all.add_counters("disk", DiskCounters::describe());
     all.add_gauges("disk", DiskGauges::describe());
     all.add_gauges("disk", SpaceGauges::describe());

@@ -837,7 +837,7 @@ impl Applier {
             .repeat_reply(&operation.body, &shared.context, reply);
         if !is_repeat {
             self.counters.writes_over_quota += 1;
-            let reason = refusal::over_quota(self.settings().quota.bytes());
+            let reason = refusal::over_quota(self.settings().table_quota().bytes());
             return self.refuse(shared, operation, &reason, send);
         }
 
@@ -1587,10 +1587,12 @@ impl Applier {
         }
 
         let _metered = self.meter.enter();
-        for table in &tables {
+        let handles = Vec::from_iter(tables.iter().map(ByteTable::downgrade));
+        let restored = self.replicated.restore(head, (tables, from));
+        // Only now, because the idempotency keys' tables exempt themselves as they are restored.
+        for table in handles.iter().filter_map(|table| table.upgrade()) {
             table.attach_to_meter();
         }
-        let restored = self.replicated.restore(head, (tables, from));
         recount_tables();
 
         self.health.record_restore(restored.is_ok());

@@ -1,4 +1,5 @@
 use std::io::Read;
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use r2p2::wire::{Sack, Session, SessionTerms};
@@ -45,6 +46,9 @@ pub(super) struct Replicated {
     settings: Settings,
     /// 0 until a log entry has supplied the settings.
     settings_hash: u64,
+    /// Derived from `settings`, like the next two fields, because every call's context has them.
+    quota_bytes: u64,
+    key_budget: Option<NonZeroU64>,
     seed: Seed,
     sessions: SessionTable,
     effects: Effects,
@@ -134,6 +138,8 @@ impl Replicated {
             numbering: Numbering::without_bundles(0, settings.timeline),
             is_in_bundle: false,
             sessions: SessionTable::new(settings.sessions),
+            quota_bytes: settings.table_quota().bytes(),
+            key_budget: settings.key_budget(),
             seed: seed_of(&settings),
             settings,
             settings_hash: 0,
@@ -222,7 +228,8 @@ impl Replicated {
             clock: self.clock,
             timeline: self.numbering.timeline(),
             token_offset: self.numbering.token_offset(),
-            quota: self.settings.quota.bytes(),
+            quota: self.quota_bytes,
+            key_budget: self.key_budget,
             reply_max: self.settings.reply_max as u32,
         }
     }
@@ -537,6 +544,7 @@ impl Replicated {
             "only an entry changes the settings of a group"
         );
         self.settings.quota = quota;
+        self.quota_bytes = self.settings.table_quota().bytes();
     }
 
     pub(super) fn check_compatible(&self, active: &Descriptor) -> Result<(), RestoreError> {
@@ -577,6 +585,8 @@ impl Replicated {
     }
 
     fn set_settings(&mut self, settings: Settings) {
+        self.quota_bytes = settings.table_quota().bytes();
+        self.key_budget = settings.key_budget();
         self.seed = seed_of(&settings);
         self.settings = settings;
         self.settings_hash = if self.has_logged_settings() {

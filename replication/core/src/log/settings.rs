@@ -1,6 +1,7 @@
 //! Replicated cluster settings (docs/internals/protocol/upgrades.md#settings).
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use r2p2::wire::{BUNDLE_MAX, ClientKey, KeyEpochs, SessionTerms};
 
+use crate::Format;
 use crate::id::{ClusterId, LogIndex};
 use crate::log::quota::Quota;
 pub use crate::log::revocation::Revocation;
@@ -26,6 +28,12 @@ pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
 /// Upper bound on `timing.lease_wait_s` (30 days).
 pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
+
+/// The default room for idempotency keys in a cluster without disks, in bytes.
+pub const KEY_BUDGET_IN_MEMORY: u64 = 64 << 20;
+
+/// Upper bound on the default room for idempotency keys on disk, in bytes.
+const KEY_BUDGET_ON_DISK_MAX: u64 = 1 << 30;
 
 /// Memory overhead of a cached reply, in bytes.
 pub const REPLY_OVERHEAD: usize = 128;
@@ -85,8 +93,10 @@ pub struct Settings {
     pub obsolete_revoked: Vec<u32>,
     /// Where this cluster took over the log, by initialization, restore or recovery.
     pub timeline: Timeline,
-    /// Limit on the size of the tables.
+    /// Limit on the size of the tables, before [deducting](Self::table_quota) the room for keys.
     pub quota: Quota,
+    /// The operator's [budget](Self::key_budget) for idempotency keys, or 0 for the default.
+    pub idempotency_bytes_max: u64,
 }
 
 /// The parts of an entry that an operator has excluded from execution: single operations, a timer,
@@ -163,6 +173,7 @@ impl Default for Settings {
             obsolete_revoked: Vec::new(),
             timeline: Timeline::default(),
             quota: Quota::default(),
+            idempotency_bytes_max: 0,
         }
     }
 }
@@ -177,6 +188,30 @@ impl Settings {
     #[inline]
     pub fn service_version(&self) -> u32 {
         self.service.version()
+    }
+
+    /// The room for idempotency keys and their replies in bytes, or `None` in format 1, which has
+    /// fixed limits instead.
+    pub fn key_budget(&self) -> Option<NonZeroU64> {
+        if self.service.format() < Format::SECOND {
+            return None;
+        }
+        NonZeroU64::new(match (self.idempotency_bytes_max, self.quota.derived) {
+            (0, None) => KEY_BUDGET_IN_MEMORY,
+            (0, Some(capacity)) => (capacity / 8).clamp(1, KEY_BUDGET_ON_DISK_MAX),
+            (explicit, _) => explicit,
+        })
+    }
+
+    /// The quota of the service's own tables, whose default leaves room for the idempotency keys.
+    pub fn table_quota(&self) -> Quota {
+        // Only a typed service has such keys.
+        let budget = self.key_budget().filter(|_| self.service.is_typed());
+        let keys = budget.map_or(0, NonZeroU64::get);
+        Quota {
+            derived: self.quota.derived.map(|bytes| bytes.saturating_sub(keys)),
+            ..self.quota
+        }
     }
 
     /// Returns a copy with a different service version number.
@@ -238,6 +273,7 @@ impl Settings {
             lease_wait_s,
             explicit_quota: self.quota.explicit,
             derived_quota: self.quota.derived,
+            idempotency_bytes_max: self.idempotency_bytes_max,
         };
         let bytes = message.encode_to_vec();
 
@@ -295,6 +331,7 @@ impl Settings {
                 explicit: message.explicit_quota,
                 derived: message.derived_quota,
             },
+            idempotency_bytes_max: message.idempotency_bytes_max,
             timeline: Timeline::from_numbers([
                 message.first_index,
                 message.first_token,
@@ -313,7 +350,7 @@ impl Settings {
     }
 
     /// The settings that operators can change, as configuration keys and values.
-    pub fn values(&self) -> [(&'static str, u64); 7] {
+    pub fn values(&self) -> [(&'static str, u64); 8] {
         KEYS.map(|Key { name, get, .. }| (name, get(self)))
     }
 
@@ -333,6 +370,10 @@ impl Settings {
         // Nodes would adopt a new limit at different times, and could reject bodies in the log.
         if name == "limits.request_max" && next.request_max != self.request_max {
             return Err(SettingError::Fixed { name });
+        }
+        // A build of format 1 would drop the field, and so hash other settings than its peers.
+        if next.idempotency_bytes_max != 0 && self.service.format() < Format::SECOND {
+            return Err(SettingError::NeedsUpgrade { name });
         }
         if !(min..=max).contains(&value) {
             return Err(SettingError::OutOfRange { name, min, max });
@@ -457,6 +498,12 @@ pub enum SettingError {
          empty it with `hovercraft key replace`"
     )]
     TooManyRevoked,
+    /// The active format has no such setting.
+    #[error("`{name}` needs format 2; `hovercraft cluster upgrade` shows what that is waiting for")]
+    NeedsUpgrade {
+        /// Name of the setting.
+        name: &'static str,
+    },
     /// The setting is fixed for the lifetime of the cluster.
     #[error("`{name}` is fixed when the cluster starts; changing it requires a new cluster")]
     Fixed {
@@ -478,7 +525,7 @@ const REPLY_CACHE_KEY: &str = "limits.reply_cache_bytes_max";
 const REPLY_CACHE_BYTES_MAX: u64 = 1 << 36;
 
 /// The bounds match those of the configuration file.
-const KEYS: [Key; 7] = [
+const KEYS: [Key; 8] = [
     Key {
         name: "limits.request_max",
         min: 1,
@@ -506,6 +553,13 @@ const KEYS: [Key; 7] = [
         max: REPLY_CACHE_BYTES_MAX,
         get: |settings| settings.sessions.cache_bytes_max as u64,
         set: |settings, value| settings.sessions.cache_bytes_max = value as usize,
+    },
+    Key {
+        name: "limits.idempotency_bytes_max",
+        min: 0,
+        max: 1 << 44,
+        get: |settings| settings.idempotency_bytes_max,
+        set: |settings, value| settings.idempotency_bytes_max = value,
     },
     Key {
         name: "timing.session_expiry_s",
@@ -584,6 +638,9 @@ struct SettingsMessage {
     explicit_quota: Option<u64>,
     #[prost(uint64, optional, tag = "41")]
     derived_quota: Option<u64>,
+    /// Since format 2.
+    #[prost(uint64, tag = "42")]
+    idempotency_bytes_max: u64,
 }
 
 #[cfg(test)]
@@ -696,6 +753,35 @@ mod tests {
         ] {
             assert_eq!(Settings::parse(&wrong.emit()), None, "{wrong:?}");
         }
+    }
+
+    #[test]
+    fn the_budget_for_keys_starts_with_format_2() {
+        const NAME: &str = "limits.idempotency_bytes_max";
+        let with = |format, derived| Settings {
+            service: Arc::new(sample().service.with_format(format)),
+            quota: Quota {
+                explicit: None,
+                derived,
+            },
+            ..sample()
+        };
+
+        let first = with(Format::FIRST, None);
+        assert_eq!(first.key_budget(), None);
+        assert_eq!(
+            first.with_value(NAME, 1),
+            Err(SettingError::NeedsUpgrade { name: NAME })
+        );
+
+        let budgets = [None, Some(64 << 20), Some(1 << 40)]
+            .map(|derived| with(Format::SECOND, derived).key_budget().unwrap().get());
+        assert_eq!(budgets, [64 << 20, 8 << 20, 1 << 30]);
+
+        let explicit = with(Format::SECOND, Some(800)).with_value(NAME, 5).unwrap();
+        assert_eq!(Settings::parse(&explicit.emit()), Some(explicit.clone()));
+        assert_eq!(explicit.key_budget(), NonZeroU64::new(5));
+        assert_eq!(explicit.table_quota().bytes(), 800, "no typed service");
     }
 
     #[test]

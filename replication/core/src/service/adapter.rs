@@ -18,10 +18,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::BoxError;
-use super::codec::{
-    DecodeError, decode, decode_prefix, decode_request, encode, encode_append, encode_reply,
-};
-use super::idempotency::{FrozenKeys, IdempotencyTable};
+use super::codec::{DecodeError, decode, decode_request, encode, encode_append, encode_reply};
+use super::idempotency::{FrozenKeys, IdempotencyKeys, KeyUsage, KeyedWrite};
 use super::parallel::Filter;
 use super::schema::{
     Mapping, NewVariants, Rules, compare, decode_older, encode_older, uses_only_old_variants,
@@ -32,7 +30,7 @@ use super::{
     Class, ClientId, Context, Descriptor, Machine, MethodTable, Metrics, Partitions, QueryContext,
     Reply, Service, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
-use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
+use crate::reasons::MISCLASSIFIED;
 use crate::service::table::{self, LayoutsGuard, Summary, scope};
 
 /// Adapts a [`Service`] to a [`StateMachine`] by decoding requests and encoding replies.
@@ -43,7 +41,7 @@ use crate::service::table::{self, LayoutsGuard, Summary, scope};
 pub struct Typed<S> {
     /// The wrapped service. Use [`current`](Self::current) if a migration may still be pending.
     pub service: S,
-    idempotency_keys: IdempotencyTable,
+    idempotency_keys: IdempotencyKeys,
     active_version: ActiveVersion,
 }
 
@@ -76,14 +74,15 @@ impl<S: Service> Typed<S> {
     pub(super) fn new(service: S) -> Self {
         Self {
             service,
-            idempotency_keys: IdempotencyTable::default(),
+            idempotency_keys: IdempotencyKeys::default(),
             active_version: ActiveVersion::Unset,
         }
     }
 
     /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
     pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, DecodeError> {
-        let (idempotency_keys, service) = decode(snapshot)?;
+        let mut idempotency_keys = IdempotencyKeys::default();
+        let service = decode(idempotency_keys.restore(snapshot)?)?;
         Ok(Self {
             service,
             idempotency_keys,
@@ -100,7 +99,7 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    pub(super) fn into_parts(self) -> (S, IdempotencyTable) {
+    pub(super) fn into_parts(self) -> (S, IdempotencyKeys) {
         (self.service, self.idempotency_keys)
     }
 
@@ -180,7 +179,7 @@ impl<S: Service> Typed<S> {
         if !is_extended(old.request(), new.request(), Rules::Message)
             || !is_extended(old.reply(), new.reply(), Rules::Message)
         {
-            self.idempotency_keys.drop_replies(LOST_IN_UPGRADE);
+            self.idempotency_keys.drop_replies();
         }
         // Events that the previous service has just sent would reach clients of the new version,
         // which might misread them.
@@ -294,8 +293,15 @@ impl<S: Service> StateMachine for Typed<S> {
         let Some((_, Some(key))) = self.decode_known_request(request) else {
             return false;
         };
-        self.idempotency_keys
-            .repeat_reply(context, key, request, reply)
+        let write = KeyedWrite::new(context, key, request);
+        self.idempotency_keys.repeat_reply(&write, reply)
+    }
+
+    fn key_usage(&self) -> KeyUsage {
+        match &self.active_version {
+            ActiveVersion::Previous(previous) => previous.key_usage(),
+            _ => self.idempotency_keys.usage(),
+        }
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
@@ -308,14 +314,11 @@ impl<S: Service> StateMachine for Typed<S> {
             return;
         };
 
-        if let Some(key) = key {
-            self.idempotency_keys.expire(context.now());
-            if self
-                .idempotency_keys
-                .repeat_reply(context, key, request, reply)
-            {
-                return;
-            }
+        let keyed = key.map(|key| KeyedWrite::new(context, key, request));
+        if let Some(write) = &keyed
+            && !self.idempotency_keys.admit(context, write, reply)
+        {
+            return;
         }
 
         let _layouts = self.active_version.enter_layouts();
@@ -323,8 +326,8 @@ impl<S: Service> StateMachine for Typed<S> {
             &self.service.apply(value, &mut context.with_events()),
             reply,
         );
-        if let Some(key) = key {
-            self.idempotency_keys.record(context, key, request, reply);
+        if let Some(write) = &keyed {
+            self.idempotency_keys.record(context, write, reply);
         }
     }
 
@@ -467,7 +470,8 @@ impl<S: Service> StateMachine for Typed<S> {
             return snapshot;
         }
 
-        encode_append(&mut snapshot, &self.idempotency_keys);
+        let written = self.idempotency_keys.freeze().write(&mut snapshot);
+        written.expect("writing to a vector cannot fail");
         self.encode_state(snapshot)
             .unwrap_or_else(|why| panic!("{why}"))
     }
@@ -476,8 +480,10 @@ impl<S: Service> StateMachine for Typed<S> {
         match &self.active_version {
             ActiveVersion::Previous(previous) => previous.view(),
             _ => Box::new(TypedView {
-                keys: self.idempotency_keys.freeze(),
+                // The service's tables come first, so that they keep their numbers when the keys
+                // gain or lose one, and a checkpoint needn't rewrite the fields around them.
                 state: self.encode_state(Vec::new()),
+                keys: self.idempotency_keys.freeze(),
             }),
         }
     }
@@ -487,7 +493,7 @@ impl<S: Service> StateMachine for Typed<S> {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
 
-        let (keys, state) = decode_prefix(snapshot)?;
+        let state = self.idempotency_keys.restore(snapshot)?;
         let _layouts = self.active_version.enter_layouts();
         let restored = match &self.active_version {
             ActiveVersion::Older(older) => decode_older(state, &older.state),
@@ -495,7 +501,6 @@ impl<S: Service> StateMachine for Typed<S> {
         };
 
         self.service = restored.map_err(scope::take_saved_error)?;
-        self.idempotency_keys = keys;
         self.restrict_workers();
         Ok(())
     }

@@ -1,5 +1,6 @@
 use std::fmt;
 use std::marker::PhantomData;
+use std::num::NonZeroU64;
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -71,6 +72,8 @@ pub struct QueryContext {
     /// The number of tokens used so far by calls that aren't operations, such as timers.
     pub(crate) token_offset: u64,
     pub(crate) quota: u64,
+    /// The room for idempotency keys in bytes, or `None` in format 1.
+    pub(crate) key_budget: Option<NonZeroU64>,
     pub(crate) reply_max: u32,
 }
 
@@ -94,6 +97,7 @@ struct ContextFields {
     timeline: Timeline,
     token_offset: u64,
     quota: u64,
+    key_budget: Option<NonZeroU64>,
     reply_max: u32,
 }
 
@@ -106,7 +110,7 @@ struct ClockFields {
 
 impl RecordedContext {
     /// Upper bound on the encoded length, in bytes.
-    pub const LEN_MAX: usize = 153;
+    pub const LEN_MAX: usize = 164;
 }
 
 impl QueryContext {
@@ -126,6 +130,7 @@ impl QueryContext {
             timeline: Timeline::from_numbers([0; 5]),
             token_offset: 0,
             quota: u64::MAX,
+            key_budget: Some(NonZeroU64::MAX),
             reply_max: 64 << 10,
         }
     }
@@ -201,6 +206,12 @@ impl QueryContext {
             token_offset: self.token_offset.wrapping_add(delta),
             ..self
         }
+    }
+
+    /// The room for idempotency keys in bytes, or `None` in format 1.
+    #[doc(hidden)]
+    pub const fn key_budget(&self) -> Option<NonZeroU64> {
+        self.key_budget
     }
 
     /// Derives a separate seed for each partition that one session callback or upgrade runs on.
@@ -727,6 +738,7 @@ mod tests {
             timeline: Timeline::from_numbers([u64::MAX; 5]),
             token_offset: u64::MAX,
             quota: u64::MAX,
+            key_budget: Some(NonZeroU64::MAX),
             reply_max: u32::MAX,
         });
 

@@ -5,8 +5,8 @@ use std::io::Read;
 use bytes::Bytes;
 
 use super::{
-    Class, ClientId, Context, Descriptor, MethodTable, Metrics, Partitions, QueryContext, Reply,
-    SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
+    Class, ClientId, Context, Descriptor, KeyUsage, MethodTable, Metrics, Partitions, QueryContext,
+    Reply, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::service::table::Summary;
 
@@ -46,6 +46,9 @@ pub trait Machine: Any + Send {
 
     /// See [`StateMachine::repeat_reply`].
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool;
+
+    /// See [`StateMachine::key_usage`].
+    fn key_usage(&self) -> KeyUsage;
 
     /// See [`StateMachine::apply`].
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply);
@@ -174,6 +177,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
         self.0.repeat_reply(request, context, reply)
+    }
+
+    fn key_usage(&self) -> KeyUsage {
+        self.0.key_usage()
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {

@@ -51,7 +51,8 @@ pub(crate) use codec::{encode_append, type_name, without_paths};
 pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
 pub use idempotency::{
-    InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key,
+    InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_LIFETIME_MIN, KEY_OF_SESSION, KeyUsage, check_key,
+    with_key,
 };
 pub use interface::Interface;
 pub use machine::{Machine, is_read};
@@ -176,6 +177,12 @@ pub trait StateMachine: Send + 'static {
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
         let _ = (request, context, reply);
         false
+    }
+
+    /// Reports on the idempotency keys, for the node's metrics.
+    #[doc(hidden)]
+    fn key_usage(&self) -> KeyUsage {
+        KeyUsage::default()
     }
 
     /// Executes a write, updating the state and filling in `reply`.

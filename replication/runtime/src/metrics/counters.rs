@@ -43,6 +43,24 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
+    /// Counters of the idempotency keys.
+    pub struct IdempotencyCounters;
+
+    /// Writes that were refused because there was no room for their idempotency key.
+    writes_refused,
+}
+
+r2p2::counters! {
+    /// Gauges of the idempotency keys.
+    pub struct IdempotencyGauges;
+
+    /// Size of the remembered idempotency keys and their replies.
+    used_bytes,
+    /// Room for idempotency keys, of which one client key can use at most three quarters.
+    budget_bytes,
+}
+
+r2p2::counters! {
     /// Counters of the WAL.
     pub struct DiskCounters;
 

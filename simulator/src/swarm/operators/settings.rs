@@ -21,6 +21,9 @@ const REPLY_LIMITS: [u64; 4] = [16_384, 51_999, 52_000, 65_536];
 /// `limits.reply_cache_bytes_max` values that fit one large reply, a few, or all.
 const CACHE_LIMITS: [u64; 3] = [70_000, 200_000, 64 << 20];
 
+/// `limits.idempotency_bytes_max` values that fit a few keys, dozens, or all.
+const KEY_BUDGETS: [u64; 4] = [6_000, 12_000, 16_000, 0];
+
 /// Issues a random settings command and checks its effect. Also gives a random host's next process
 /// session limits that differ from the log's.
 pub(crate) fn change_random_setting(
@@ -97,6 +100,9 @@ fn pick_setting(
     // Favor the session limit, because evictions need a low one.
     let name = if rng.random_bool(0.4) {
         "limits.sessions_max"
+    } else if options.service.schemas.is_some() && rng.random_bool(0.5) {
+        // Only these services use idempotency keys.
+        "limits.idempotency_bytes_max"
     } else {
         names[rng.random_range(0..names.len())]
     };
@@ -107,6 +113,7 @@ fn pick_setting(
         "limits.reply_max" => pick(&REPLY_LIMITS),
         "limits.sessions_max" => options.clients.with_sessions as u64 + pick(&[0, 1, 2]),
         "limits.reply_cache_bytes_max" => pick(&CACHE_LIMITS),
+        "limits.idempotency_bytes_max" => pick(&KEY_BUDGETS),
         "timing.session_expiry_s" => pick(&[120, 600, 3_600]),
         "timing.lease_wait_s" => pick(&[0, 1, 60]),
         _ => rng.random(),
@@ -118,6 +125,7 @@ fn pick_setting(
         "limits.reply_max" => settings.reply_max = value as usize,
         "limits.sessions_max" => settings.sessions.sessions_max = value as usize,
         "limits.reply_cache_bytes_max" => settings.sessions.cache_bytes_max = value as usize,
+        "limits.idempotency_bytes_max" => settings.idempotency_bytes_max = value,
         "timing.session_expiry_s" => {
             settings.sessions.session_expiry = std::time::Duration::from_secs(value)
         }

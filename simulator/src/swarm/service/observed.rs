@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
-use hovercraft_core::reasons::KEY_REUSED;
+use hovercraft_core::reasons::{KEY_REUSED, KEYS_FULL};
 use hovercraft_core::service::{
-    Descriptor, Effects, Machine, MethodTable, Metrics, Partitions, ShortRead, SnapshotView,
-    Versions, ViewOffer, time_use,
+    Descriptor, Effects, KeyUsage, Machine, MethodTable, Metrics, Partitions, ShortRead,
+    SnapshotView, Versions, ViewOffer, time_use,
 };
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
@@ -134,7 +134,7 @@ impl Observed {
         let active = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.result, &call.action) {
             (CallResult::Refused(reason), Action::Write(request)) => {
-                reason != KEY_REUSED && active().can_decode(request)
+                reason != KEY_REUSED && reason != KEYS_FULL && active().can_decode(request)
             }
             (CallResult::Refused(_), Action::Read(request)) => {
                 let new = &self.plan.new;
@@ -237,6 +237,10 @@ impl Machine for Observed {
             lock(log).record_repetition(request, CallResult::of(reply));
         }
         is_repeated
+    }
+
+    fn key_usage(&self) -> KeyUsage {
+        self.machine.key_usage()
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {

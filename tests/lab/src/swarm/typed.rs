@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::reasons::KEY_REUSED;
+use hovercraft_core::reasons::{KEY_REUSED, KEYS_FULL};
 use hovercraft_core::service::{
-    KEY_EXPIRY, Message, Migration, Needs, Parallel, ParallelService, Parts, Valuewise, decode,
-    encode, with_key,
+    KEY_EXPIRY, KEY_LIFETIME_MIN, Message, Migration, Needs, Parallel, ParallelService, Parts,
+    Valuewise, decode, encode, with_key,
 };
 use hovercraft_core::table::Table;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
@@ -28,6 +28,9 @@ use simulator::swarm::{Options, Schemas};
 const KEYED_SHARE: f64 = 0.15;
 /// Fraction of a new client's requests that only the extended version accepts.
 const NEWER_SHARE: f64 = 0.2;
+
+/// No run's idempotency keys come near this many bytes.
+const AMPLE_BUDGET: u64 = 100_000;
 
 /// Tag bit: the write also changes a row.
 const WRITES_ROW: u64 = 1 << 61;
@@ -108,11 +111,14 @@ struct Original<'a> {
 /// Describes the first write that reused an idempotency key, but got neither the original reply nor
 /// the expected refusal.
 ///
-/// Such a write's register encodes its key and owner. A migration discards the cached replies.
+/// Such a write's register encodes its key and owner. A migration discards the cached replies, and
+/// a small budget lets the cluster forget keys once they have their minimum age.
 fn find_bad_retry(log: &Executed, schemas: Schemas) -> Option<String> {
     let mut originals = BTreeMap::<u64, Original<'_>>::new();
+    let mut has_lacked_room = false;
     for (request, context, answer) in log.writes() {
-        if matches!(answer, CallResult::Refused(reason) if reason != KEY_REUSED) {
+        let is_full = *answer == CallResult::Refused(KEYS_FULL.into());
+        if !is_full && matches!(answer, CallResult::Refused(reason) if reason != KEY_REUSED) {
             continue;
         }
         // Every version encodes a request as a variant index followed by a target.
@@ -121,26 +127,49 @@ fn find_bad_retry(log: &Executed, schemas: Schemas) -> Option<String> {
         };
 
         originals.retain(|_, original| context.now().since(original.context.now()) < KEY_EXPIRY);
-        let original = *originals.entry(target.register).or_insert(Original {
-            request,
-            context,
-            answer,
-        });
-        let is_right = if original.context == context {
-            matches!(answer, CallResult::Reply(_))
-        } else if schemas == Schemas::Migrated && original.context.version() != context.version() {
-            matches!(answer, CallResult::Error(_))
-        } else if original.request == request {
-            answer == original.answer
+        let is_small = context
+            .key_budget()
+            .is_some_and(|bytes| bytes.get() < AMPLE_BUDGET);
+        has_lacked_room |= is_small;
+
+        if let Some(original) = originals.get(&target.register) {
+            let has_migrated =
+                schemas == Schemas::Migrated && original.context.version() != context.version();
+            let is_repeated = if has_migrated {
+                matches!(answer, CallResult::Error(_))
+            } else if original.request == request {
+                answer == original.answer
+            } else {
+                *answer == CallResult::Refused(KEY_REUSED.into())
+            };
+            if is_repeated {
+                continue;
+            }
+
+            let age = context.now().since(original.context.now());
+            if !has_lacked_room || age < KEY_LIFETIME_MIN {
+                return Some(format!(
+                    "the write with the idempotency key {key} gets {:?} at index {}, and \
+                     {answer:?} at index {}",
+                    original.answer,
+                    original.context.index(),
+                    context.index()
+                ));
+            }
+        }
+
+        if matches!(answer, CallResult::Reply(_)) {
+            let original = Original {
+                request,
+                context,
+                answer,
+            };
+            originals.insert(target.register, original);
+        } else if is_full && is_small {
+            originals.remove(&target.register);
         } else {
-            *answer == CallResult::Refused(KEY_REUSED.into())
-        };
-        if !is_right {
             return Some(format!(
-                "the write with the idempotency key {key} gets {:?} at index {}, and {answer:?} at \
-                 index {}",
-                original.answer,
-                original.context.index(),
+                "the first write with the idempotency key {key} gets {answer:?} at index {}",
                 context.index()
             ));
         }

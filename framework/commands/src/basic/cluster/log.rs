@@ -406,8 +406,9 @@ fn effect_name(effect: Effect, reply: &Reply) -> &'static str {
 fn settings_json(settings: &Settings) -> Value {
     let mut object = json!({
         "version": settings.service_version(),
+        "format": settings.service.format().number(),
         "upgrade_held": settings.is_upgrade_held,
-        "quota": settings.quota.bytes(),
+        "quota": settings.table_quota().bytes(),
         "revoked": Vec::from_iter(settings.revoked.iter().map(Revocation::key)),
         "skipped": settings.skipped.keys().collect::<Vec<_>>(),
     });

@@ -19,7 +19,7 @@ use crate::output::Failure;
     hovercraft cluster set timing.session_expiry_s=1200"
 )]
 pub(super) struct Args {
-    /// The setting's name, as in the configuration file, and its new value.
+    /// The setting's name, as `status --verbose` shows it, and its new value.
     #[arg(value_name = "KEY=VALUE", value_parser = parse_setting)]
     setting: Setting,
     #[command(flatten)]

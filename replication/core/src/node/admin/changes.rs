@@ -533,8 +533,10 @@ impl ChangePlanner<'_> {
 
         let (time, date) = time.initial_time(self.now, leader, self.raft(), self.execution)?;
 
-        // A backup may come from a cluster with different disks.
-        next.quota.derived = None;
+        // A backup may come from a cluster with different disks. Until ours are known, its keys
+        // must not be held to the far smaller budget of a cluster that has none.
+        let keeps_disks = next.quota.derived.is_some() && self.config.durable;
+        next.quota.derived = keeps_disks.then_some(Quota::WITHOUT_DISKS);
         next.obsolete_revoked.clear();
 
         // The operator may have raised the lease wait after the backup was taken.

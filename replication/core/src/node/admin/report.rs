@@ -58,7 +58,7 @@ impl Report<'_> {
         let quota = if is_unreplicated {
             self.intake.quota().setting()
         } else {
-            settings.quota
+            settings.table_quota()
         };
         let restart_index = if self.config.durable {
             self.snapshot_index

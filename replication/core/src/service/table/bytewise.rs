@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::file::FileReader;
-use super::layers::Layers;
+use super::layers::{Discarded, Layers};
 use super::page::ReadAhead;
 use super::scope::{self, Deserialized};
 use super::{Meter, Scan, undo};
@@ -147,6 +147,16 @@ impl ByteTable {
         {
             meter.update(0, self.usage());
         }
+    }
+
+    /// Keeps the table's size out of the quota, unless it has already been counted.
+    pub(crate) fn exempt_from_quota(&self) {
+        _ = self.0.meter.set(Meter::default());
+    }
+
+    /// Drops the table, but leaves it to the caller to free the rows that are in memory.
+    pub(crate) fn discard(self) -> Discarded {
+        self.write().discard_changes()
     }
 
     /// Iterates over the rows in a key range, such as `&b"a"[..]..&b"b"[..]`. An inverted range is

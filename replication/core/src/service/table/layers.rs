@@ -5,7 +5,8 @@
 //! each write also merges a few changes into a lower layer.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::btree_map::{Entry, IntoIter};
+use std::fmt;
 use std::ops::ControlFlow;
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -487,6 +488,13 @@ impl Layers {
         self.base = None;
     }
 
+    /// Takes the changes of a table that will never be read again.
+    pub(super) fn discard_changes(&mut self) -> Discarded {
+        // A layer that a copy shares is freed with that copy.
+        let unshared = self.layers.drain(..).filter_map(Arc::into_inner);
+        Discarded(unshared.map(Layer::into_iter).collect())
+    }
+
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
         let changes = self.newest_changes(Scan::ascending_from(None));
         changes.map(|(key, value)| {
@@ -504,6 +512,28 @@ impl Layers {
         self.layers
             .retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
         self.base = Some(base);
+    }
+}
+
+/// The changes of a dropped table, which can be freed a few at a time.
+#[derive(Default)]
+pub(crate) struct Discarded(Vec<IntoIter<Key, Option<Value>>>);
+
+impl Discarded {
+    /// Frees up to `count` changes, which must be at least 1.
+    #[inline]
+    pub(crate) fn free(&mut self, count: usize) {
+        if let Some(layer) = self.0.last_mut()
+            && layer.nth(count - 1).is_none()
+        {
+            self.0.pop();
+        }
+    }
+}
+
+impl fmt::Debug for Discarded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Discarded").finish_non_exhaustive()
     }
 }
 

@@ -1,6 +1,6 @@
 use std::fmt;
 
-use crate::service::idempotency::IdempotencyTable;
+use crate::service::idempotency::IdempotencyKeys;
 use crate::service::{
     Class, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext, Service,
     StateMachine, Typed,
@@ -19,7 +19,7 @@ pub struct Migration<S> {
     migrate: Migrate<S>,
 }
 
-type Migrate<S> = Box<dyn Fn(Box<dyn Machine>, &QueryContext) -> (S, IdempotencyTable)>;
+type Migrate<S> = Box<dyn Fn(Box<dyn Machine>, &QueryContext) -> (S, IdempotencyKeys)>;
 
 impl<S: Service> Migration<S> {
     /// Creates a migration from the service `P`, whose `VERSION` must be lower than that of `S`.
@@ -71,7 +71,7 @@ impl<S: Service> Migration<S> {
         &self,
         previous: Box<dyn Machine>,
         context: &QueryContext,
-    ) -> (S, IdempotencyTable) {
+    ) -> (S, IdempotencyKeys) {
         (self.migrate)(previous, context)
     }
 }

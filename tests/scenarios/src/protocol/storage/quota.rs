@@ -211,3 +211,27 @@ fn a_refused_write_expires_no_idempotency_key() {
     s.run_for(5 * SECOND);
     assert_eq!([2, 1].map(|key| call(&mut s, keyed(key))), [None, Some(1)]);
 }
+
+#[test]
+fn the_default_quota_leaves_room_for_idempotency_keys_which_do_not_count_against_it() {
+    let mut s = cluster(3, |config| config.node.durable = true);
+    call(&mut s, encode(&put(1)));
+    s.run_for(SECOND);
+    let before = quota(&s, 1);
+    let capacity = s.node(1).unwrap().consensus().settings().quota.derived;
+    assert_eq!(
+        Some(before.bytes),
+        capacity.map(|bytes| bytes - (bytes / 8).min(1 << 30))
+    );
+
+    let keyed = with_key(&encode(&put(1)), "again");
+    call(&mut s, keyed.clone());
+    for id in 1..=3 {
+        _ = s.node_mut(id).take_snapshot();
+    }
+    s.run_for(SECOND);
+    s.restart_all(10 * MS);
+    call(&mut s, keyed);
+    s.run_for(SECOND);
+    assert_eq!(quota(&s, 1), before);
+}

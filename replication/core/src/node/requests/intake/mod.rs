@@ -170,7 +170,7 @@ impl Intake {
     /// Adopts the cluster id and the latest `settings`, committed or not.
     pub(crate) fn apply_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.service_version = settings.service_version();
-        self.quota.set_setting(settings.quota);
+        self.quota.set_setting(settings.table_quota());
 
         // Until our full id is known, use the one in the settings.
         let cluster = if cluster.is_complete() {

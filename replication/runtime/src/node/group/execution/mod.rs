@@ -25,7 +25,9 @@ pub(super) use workers::default_count as default_workers;
 
 use super::snapshot_store::SnapshotStoreHandle;
 use crate::metrics::telemetry::{Recorder, StageTimes};
-use crate::metrics::{QueueCounters, QueueGauges, with_prefix};
+use crate::metrics::{
+    IdempotencyCounters, IdempotencyGauges, QueueCounters, QueueGauges, with_prefix,
+};
 use crate::node::RunError;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
@@ -272,7 +274,17 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn collect(applier: &Applier, recorder: &Recorder) -> Self {
+        let keys = applier.service().key_usage();
+        let key_counters = IdempotencyCounters {
+            writes_refused: keys.refusals,
+        };
+        let key_gauges = IdempotencyGauges {
+            used_bytes: keys.bytes,
+            budget_bytes: applier.settings().key_budget().map_or(0, u64::from),
+        };
         let counters = with_prefix("applier", applier.counters().iter())
+            .chain(with_prefix("idempotency", key_counters.iter()))
+            .chain(with_prefix("idempotency", key_gauges.iter()))
             .chain(with_prefix("operation", recorder.counters.iter()))
             .chain(recorder.method_counters(applier))
             .collect();
