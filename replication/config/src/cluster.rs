@@ -101,7 +101,7 @@ section! {
         /// `hovercraft-<uid>/group-<group>` in the system's temporary directory.
         pub runtime_dir: Option<PathBuf> = None;
         /// Whether a node runs its network I/O and its service on one thread or two. `auto` uses
-        /// two if the machine has at least 4 cores.
+        /// two if the machine has at least 4 cores. A durable node with tables always uses two.
         pub threads: Threads = Threads::default();
         /// Maximum number of worker threads for slow reads, and for the requests of a
         /// partitioned service. Workers start on demand. Defaults to the number of cores minus
