@@ -4,7 +4,7 @@
   compare.py HOVERCRAFT faults [ROUNDS]   lost writes and pauses, vs. Redis Sentinel; needs redis-py
   compare.py HOVERCRAFT scale [ROUNDS]    GET with 3 and 7 nodes, as on the testbed of `bench scale`
 
-The host's network is left untouched. docs/guide/redis/speed.md has the results.
+The host's network is left untouched. docs/reference/performance.md has the results.
 """
 
 import json

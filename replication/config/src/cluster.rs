@@ -123,7 +123,7 @@ section! {
         pub replier_choice: ReplierChoice = ReplierChoice::default();
         /// Accepts requests without a cluster id, such as those from the original C implementation.
         /// No other cluster may then use the same `request_group` and `peer_group`.
-        pub sessionless_clients: bool = false, see "wire-compatibility.md";
+        pub sessionless_clients: bool = false, see "paper.md#plain-clients";
     }
     with {
         /// Size limits for messages, queues and buffers.

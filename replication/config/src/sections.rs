@@ -332,7 +332,7 @@ section! {
         /// Plain R2P2 servers to use as workers instead of the nodes. They reply directly to
         /// clients, so the router needs a raw socket.
         pub servers: Vec<Address> = Vec::new(), read "host::list",
-            see "wire-compatibility.md#plain-servers-behind-the-router";
+            see "paper.md#plain-servers-behind-the-router";
         /// The load-balancing policy.
         pub choice: Choice = Choice::default();
         /// With `choice = "jbsq"`, the maximum number of requests in flight per worker. The router

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The model uses dispatch and handoff costs measured on this machine, or, with the `recorded`
-//! argument, those in docs/reference/performance/models.md. An argument ending in `.svg` is the
+//! argument, those in docs/reference/performance.md. An argument ending in `.svg` is the
 //! path to write a chart to.
 
 #![expect(

@@ -78,7 +78,7 @@ fn the_example_configurations_are_valid() {
     for page in [
         "reference/configuration.md",
         "operations/monitoring.md",
-        "reference/wire-compatibility.md",
+        "reference/paper.md",
     ] {
         let text = read(&root().join("docs").join(page));
         let examples: Vec<&str> = text

@@ -34,7 +34,7 @@ pub struct Costs {
 }
 
 impl Costs {
-    /// The costs in docs/reference/performance/models.md, measured by the `workers` benchmark.
+    /// The costs behind docs/reference/performance.md, measured by the `workers` benchmark.
     pub const RECORDED: Self = Self {
         entry: Duration::from_nanos(475),
         dispatch: Duration::from_nanos(799),

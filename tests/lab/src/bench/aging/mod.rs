@@ -1,6 +1,7 @@
 //! `cargo lab bench aging`: checks that clusters don't slow down or grow over time.
 //!
-//! See docs/operations/measuring.md.
+//! The clusters share the machine, so run a single workload to see its latency undisturbed. The
+//! results are in docs/reference/performance.md#aging.
 
 mod chore;
 mod jobs;

@@ -1,6 +1,16 @@
 //! `cargo lab bench state`: measures a cluster whose state is larger than a node's memory.
 //!
-//! See docs/operations/measuring.md#large-state.
+//! The emulated disks need root, FUSE and loop devices, and `$TMPDIR` needs space for about eight
+//! times the state. The emulation uses this machine's CPUs, so a busy machine slows the disks.
+//!
+//! `--evict` doesn't empty a node's own cache, so check that the *disk reads per operation*, which
+//! count all nodes, are what you expect. If *reads in flight* is close to 1, a single thread is
+//! waiting for one read at a time, and more IOPS wouldn't help.
+//!
+//! A small state is merged too quickly for the `compaction` phase, which fails the run. A large one
+//! can take very long, because a node throttles its merges while requests wait for the disk.
+//!
+//! The results are in docs/reference/performance.md#state-on-disk.
 
 mod load;
 mod report;
