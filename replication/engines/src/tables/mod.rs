@@ -2,7 +2,8 @@
 //!
 //! The engine needs no log or memtable of its own, because the node already has a WAL and keeps
 //! recent changes in memory. A commit just writes those changes as a new sorted *run*, and replaces
-//! the *manifest*, which lists the current files. See docs/internals/architecture/storage.md#tables.
+//! the *manifest*, which lists the current files. See
+//! docs/internals/architecture/storage.md#tables.
 //!
 //! # Invariants
 //! 1. The manifest lists only synced files, and a file is deleted only once a synced manifest omits
