@@ -101,7 +101,7 @@ section! {
         /// `hovercraft-<uid>/group-<group>` in the system's temporary directory.
         pub runtime_dir: Option<PathBuf> = None;
         /// Whether a node runs its network I/O and its service on one thread or two. `auto` uses
-        /// two if the machine has at least 4 cores.
+        /// two if the machine has at least 4 cores. A durable node with tables always uses two.
         pub threads: Threads = Threads::default();
         /// Maximum number of worker threads for slow reads, and for the requests of a
         /// partitioned service. Workers start on demand. Defaults to the number of cores minus
@@ -123,7 +123,7 @@ section! {
         pub replier_choice: ReplierChoice = ReplierChoice::default();
         /// Accepts requests without a cluster id, such as those from the original C implementation.
         /// No other cluster may then use the same `request_group` and `peer_group`.
-        pub sessionless_clients: bool = false, see "wire-compatibility.md";
+        pub sessionless_clients: bool = false, see "paper.md#plain-clients";
     }
     with {
         /// Size limits for messages, queues and buffers.
