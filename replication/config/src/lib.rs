@@ -30,6 +30,7 @@ pub mod file_watch;
 pub mod keys;
 pub mod names;
 mod node_entry;
+mod paths;
 mod ports;
 mod schema;
 mod sections;
@@ -46,6 +47,7 @@ pub use hovercraft_multicast::router::Choice as RouterChoice;
 pub use names::host::look_up;
 pub use names::resolver::within as limit_look_ups;
 pub use node_entry::NodeEntry;
+pub use paths::AmbiguousPath;
 pub use ports::LocalPorts;
 pub use r2p2::Address;
 pub use sections::{
