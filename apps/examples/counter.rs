@@ -4,8 +4,8 @@
 //! `cargo run --release --example counter`
 //!
 //! All the library needs is a service and a configuration shared by nodes and clients. To stay
-//! self-contained, this example runs the nodes as threads on free local ports, and keeps the
-//! cluster key in a temporary directory.
+//! self-contained, this example runs the nodes as threads on free local ports, and keeps their data
+//! in a temporary directory.
 
 use std::error::Error;
 use std::time::Duration;
@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let directory = std::env::temp_dir().join(format!("hovercraft-example-{}", std::process::id()));
-    config.runtime_dir = Some(directory.clone());
+    config.data_dir = Some(directory.clone());
 
     let result = run(&config);
     std::fs::remove_dir_all(&directory)?;

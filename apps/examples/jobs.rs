@@ -286,7 +286,7 @@ mod tests {
         let directory = std::env::temp_dir().join(format!("jobs-example-{}", std::process::id()));
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1)?);
         config.fan_out = FanOut::Unicast;
-        config.runtime_dir = Some(directory.clone());
+        config.data_dir = Some(directory.clone());
         let node = Node::spawn(&config, NodeId(1), "jobs", Jobs::default)?;
         hovercraft::init(&config, Duration::from_secs(10))?;
 

@@ -3,7 +3,7 @@
 //! See docs/guide/tables.md and docs/guide/feeds.md.
 //!
 //! ```console
-//! $ cargo run --release --example ledger -- up --data ./data --dir ./run
+//! $ cargo run --release --example ledger -- up --dir ./run
 //! $ cargo run --release --example ledger -- follow ./run/default.toml
 //! $ cargo run --release --example ledger -- call --config ./run/default.toml \
 //!     open account=67e55044-10b1-426f-9247-bb680e5fe0c8 amount=100

@@ -339,6 +339,7 @@ fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
         std::process::id(),
         config.nodes[0].peers.port()
     );
+    config.durability = Some(hovercraft::config::Durability::Memory);
     config.runtime_dir = Some(std::env::temp_dir().join(name));
     config.client.operation_timeout_ms = 60_000;
     Ok(config)

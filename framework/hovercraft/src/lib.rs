@@ -50,11 +50,11 @@
 //! # #[hovercraft::service]
 //! # impl Counter { pub fn add(&mut self, n: u64) -> u64 { self.count += n; self.count } }
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let config = ClusterConfig::default();
+//! let config = ClusterConfig::parse("data_dir = 'counter-data'")?;
 //! let spawn = |id| Node::spawn(&config, NodeId(id), "counter", Counter::default);
 //! let nodes = [spawn(1)?, spawn(2)?, spawn(3)?];
 //!
-//! // A new cluster has to be initialized once.
+//! // A new cluster has to be initialized once. Later runs continue with its data.
 //! hovercraft::init(&config, std::time::Duration::from_secs(10))?;
 //!
 //! let mut counter = CounterClient::connect(&config.client_options())?;

@@ -358,7 +358,8 @@ impl<S> fmt::Debug for Node<S> {
 /// Initializes a new, empty cluster, like `hovercraft cluster init`, and waits for a leader.
 ///
 /// The nodes in `config` may run in any process. Each must confirm within `timeout` that it has no
-/// data, although nodes with `join` set don't have to answer.
+/// data, although nodes with `join` set don't have to answer. They need a `data_dir`, unless
+/// `config` sets [`durability`](ClusterConfig#structfield.durability) to `memory`.
 ///
 /// Call this once, not on every start, or you would get an empty cluster whenever all data volumes
 /// failed to mount. After an error, the outcome may be unknown.

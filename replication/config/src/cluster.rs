@@ -26,6 +26,7 @@ use super::discovery;
 use super::error::{ConfigError, ConfigErrorKind, Problem};
 use super::file::File;
 use super::node_entry::{NodeEntry, NodeSection};
+use super::paths::AmbiguousPath;
 use super::ports::LocalPorts;
 use super::schema::{Section, section};
 use super::sections::{
@@ -62,7 +63,7 @@ section! {
     pub struct ClusterConfig as config via Unchecked {
         /// Which failures an acknowledged write survives: with `memory`, a crash of a minority of
         /// the nodes; with `os`, a crash of all node processes; with `sync`, a power loss on all
-        /// machines. Defaults to `sync` if `data_dir` is set, and to `memory` otherwise.
+        /// machines. Defaults to `sync`. A new cluster needs either `data_dir` or `memory`.
         pub durability: Option<Durability> = None,
             see "../operations/operating.md#durability", common true;
         /// Where the nodes store their data, each in its own `node-<id>` subdirectory.
@@ -611,6 +612,9 @@ impl ClusterConfig {
         for section in self.sections() {
             section.check_ranges().map_err(Problem::OutOfRange)?;
         }
+        if let Some((key, path)) = self.ambiguous_paths().find(|(_, path)| !path.exists()) {
+            return Err(Problem::AmbiguousPath { key, path });
+        }
         self.validate_datapath()?;
         self.validate_durability()?;
         self.validate_nodes()?;
@@ -639,7 +643,7 @@ impl ClusterConfig {
         } else if count == 1 && self.mode != Mode::Unreplicated {
             warnings.push(
                 "`nodes` lists a single node, so nothing is replicated and the group cannot \
-                 survive a failure; list three nodes, or use the faster mode = \"unreplicated\""
+                 survive a failure; list three nodes to tolerate one"
                     .to_owned(),
             );
         }
@@ -659,7 +663,7 @@ impl ClusterConfig {
                 self.faults.duplicate * 100.0,
             ));
         }
-        warnings.extend(self.memory_warning());
+        warnings.extend(self.storage_warnings());
         warnings
     }
 
@@ -674,34 +678,44 @@ impl ClusterConfig {
         })
     }
 
-    /// Like [`memory_advice`](Self::memory_advice), but only for clusters that span machines.
+    /// Yields warnings about where a node keeps its data.
     #[doc(hidden)]
-    pub fn memory_warning(&self) -> Option<String> {
-        let mut hosts = self
-            .nodes
-            .iter()
-            .map(|entry| entry.peers.ip())
-            .filter(|ip| !ip.is_loopback());
-        let spans_machines = self.names.discovery.is_some()
-            || hosts
-                .next()
-                .is_some_and(|first| hosts.any(|ip| ip != first));
-        if !spans_machines {
-            return None;
-        }
-        self.memory_advice()
-    }
-
-    /// Suggests `data_dir` if the cluster is in-memory only by default rather than by choice.
-    #[doc(hidden)]
-    pub fn memory_advice(&self) -> Option<String> {
-        if self.durability.is_some() || self.data_dir.is_some() {
-            return None;
-        }
-        let advice = "this cluster keeps its data only in memory, and loses it if a majority of \
+    pub fn storage_warnings(&self) -> impl Iterator<Item = String> {
+        let memory = "this cluster keeps its data only in memory, and loses it if a majority of \
                       the nodes stop; set `data_dir` to persist it, or durability = \"memory\" to \
                       accept the risk";
-        Some(advice.to_owned())
+        self.ambiguous_paths()
+            .filter_map(|(key, path)| Some(format!("`{key}`: {}", path.warning()?)))
+            .chain((!self.has_chosen_storage()).then(|| memory.to_owned()))
+    }
+
+    /// Whether the configuration says where the data lives. One that doesn't can't create a cluster,
+    /// but its nodes still join one in memory. Otherwise a rollout would stop the nodes of such a
+    /// cluster one by one, and lose its data.
+    #[doc(hidden)]
+    pub fn has_chosen_storage(&self) -> bool {
+        self.durability.is_some() || self.data_dir.is_some()
+    }
+
+    /// Checks that a node wouldn't create a cluster in memory by default, just by starting.
+    #[doc(hidden)]
+    pub fn check_unreplicated_storage(&self) -> Result<(), ConfigError> {
+        // A router sends each request to any of its nodes, so they can't keep state anyway.
+        if self.mode == Mode::Unreplicated && self.router.is_none() && !self.has_chosen_storage() {
+            return Err(Problem::UnreplicatedByDefault.into());
+        }
+        Ok(())
+    }
+
+    fn ambiguous_paths(&self) -> impl Iterator<Item = (&'static str, AmbiguousPath)> {
+        let paths = [
+            ("data_dir", &self.data_dir),
+            ("key_file", &self.key_file),
+            ("runtime_dir", &self.runtime_dir),
+        ];
+        paths
+            .into_iter()
+            .filter_map(|(key, path)| Some((key, AmbiguousPath::of(path.as_ref()?)?)))
     }
 
     fn validate_datapath(&self) -> Result<(), Problem> {

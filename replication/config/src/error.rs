@@ -9,6 +9,7 @@ use r2p2_udp::UnknownDatapath;
 use crate::NODES_MAX;
 use crate::discovery::DiscoveryError;
 use crate::names::host::LookUpError;
+use crate::paths::AmbiguousPath;
 use crate::schema::OutOfRange;
 
 /// An error in loading or validating a configuration.
@@ -129,10 +130,20 @@ pub(crate) enum Problem {
     )]
     NoDataDir(&'static str),
     #[error(
-        "mode = \"unreplicated\" has no log to store on disk; remove `data_dir`, or set \
-         durability = \"memory\""
+        "mode = \"unreplicated\" has no log to store on disk; set durability = \"memory\", or \
+         remove `mode` to keep the data in `data_dir`"
     )]
     UnreplicatedDurable,
+    #[error(
+        "mode = \"unreplicated\" loses all data when the node stops; set durability = \"memory\" \
+         to accept that, or remove `mode` and set `data_dir`"
+    )]
+    UnreplicatedByDefault,
+    #[error("`{key}`: {path}")]
+    AmbiguousPath {
+        key: &'static str,
+        path: AmbiguousPath,
+    },
     #[error(
         "`nodes` lists {0} nodes, but a group has 1 to {NODES_MAX}; three nodes tolerate one \
          failure, and five tolerate two"

@@ -31,6 +31,8 @@ const MEMORY_DEFAULT: usize = 512 * MIB;
 const MEMORY_FIXED: usize = 32 * MIB;
 /// Approximate size of a session, excluding cached replies.
 const SESSION_BYTES: usize = 256;
+/// Upper estimate of a log entry's size in memory, excluding its body.
+const ENTRY_BYTES: usize = 256;
 
 section! {
     /// Size limits for messages, queues and buffers.
@@ -66,10 +68,10 @@ section! {
         /// of it (at least one segment) for lagging peers.
         pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes,
             range 1 << 10..=1 << 40, common true;
-        /// Memory budget of a durable node, in bytes, excluding the service's own fields. It sizes
-        /// the table cache, and caps unsaved table changes, the in-memory log and the queues. The
-        /// default limits fit in 256 MiB. Defaults to 512 MiB, or to the container's limit if that
-        /// is lower.
+        /// Memory budget of a node, in bytes, excluding the service's state in memory. It sizes the
+        /// table cache, and caps unsaved table changes, the in-memory log and the queues. The
+        /// default limits fit in 256 MiB. Defaults to the machine's or container's memory, but to
+        /// at most 512 MiB on a durable node.
         pub memory_bytes: Option<usize> = None,
             range MEMORY_MIN..=1 << 44, see "../guide/tables.md#memory";
         /// Maximum number of client sessions. At the limit, a new session evicts the least recently
@@ -113,35 +115,40 @@ impl LimitsSection {
             ..default
         };
 
-        if is_durable {
-            limits.within_memory(self.effective_memory_budget())
-        } else {
-            limits
-        }
+        let memory = self.effective_memory_budget(is_durable);
+        let mut limits = limits.within_memory(memory);
+        // Only a node without a disk holds its log for a snapshot's receiver. It gets the quarter
+        // that a durable node spends on its table cache and checkpoints.
+        let hold = &mut limits.snapshots;
+        hold.hold_bytes_max = hold.hold_bytes_max.min(memory / 4);
+        hold.hold_entries_max = hold.hold_entries_max.min(memory / 4 / ENTRY_BYTES);
+        limits
     }
 
-    /// A durable node's memory budget, in bytes.
-    fn memory_budget(&self) -> usize {
-        let bytes = match self.memory_bytes {
-            Some(configured) => configured,
-            None => match machine::memory() {
-                Some(available) => available.min(MEMORY_DEFAULT as u64) as usize,
-                None => MEMORY_DEFAULT,
-            },
+    /// A node's memory budget, in bytes.
+    fn memory_budget(&self, is_durable: bool) -> usize {
+        // A durable node leaves the rest to the page cache, from which it can read its log again.
+        let default_max = if is_durable {
+            MEMORY_DEFAULT
+        } else {
+            usize::MAX / 2
         };
-        bytes.max(MEMORY_MIN)
+        let available = || machine::memory().map_or(default_max, |bytes| bytes as usize);
+        self.memory_bytes
+            .unwrap_or_else(|| available().min(default_max))
+            .max(MEMORY_MIN)
     }
 
     /// Returns the amount from which caches and queues take their shares, which add up to half of
     /// it. This is the whole memory budget, unless the replicated state needs more than the other
     /// half.
-    fn effective_memory_budget(&self) -> usize {
+    fn effective_memory_budget(&self, is_durable: bool) -> usize {
         let replicated = replicated_bytes(
             self.sessions_max,
             self.reply_cache_bytes_max,
             self.reply_max,
         );
-        let memory = self.memory_budget();
+        let memory = self.memory_budget(is_durable);
         let available = memory.saturating_sub(MEMORY_FIXED + 2 * replicated);
         (2 * available).clamp(MEMORY_MIN, memory)
     }
@@ -149,16 +156,12 @@ impl LimitsSection {
     /// In bytes.
     #[doc(hidden)]
     pub fn cache_bytes(&self) -> u64 {
-        self.effective_memory_budget() as u64 / 8
+        self.effective_memory_budget(true) as u64 / 8
     }
 
     /// Returns the memory limit for large replies that clients have yet to pull.
     pub(super) fn response_bytes_max(&self, is_durable: bool) -> usize {
-        let share = if is_durable {
-            self.effective_memory_budget() / 16
-        } else {
-            usize::MAX
-        };
+        let share = self.effective_memory_budget(is_durable) / 16;
         let floor = 2 * self.reply_max;
         share.max(floor).min(RESPONSE_BYTES_MAX)
     }
@@ -192,7 +195,7 @@ impl LimitsSection {
             needed += self.cache_bytes() as usize + 4 * snapshots.checkpoint_bytes_max + replicated;
         }
 
-        let memory = self.memory_budget();
+        let memory = self.memory_budget(true);
         if needed <= memory {
             return None;
         }

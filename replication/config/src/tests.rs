@@ -15,7 +15,6 @@ use crate::keys::KeySource;
 fn an_empty_file_describes_three_nodes_on_this_machine() {
     let config = ClusterConfig::parse("").unwrap();
     assert_eq!(config, ClusterConfig::local(3, &LocalPorts::default()));
-    assert_eq!(config.warnings(), [] as [&str; 0]);
     assert_eq!(config.packet_max(), ClusterConfig::PACKET_MAX_LOOPBACK);
 }
 
@@ -180,6 +179,7 @@ fn parameters_without_a_key_follow_the_keys_that_they_depend_on() {
         router: Some(RouterSection::default()),
         ..ClusterConfig::default()
     };
+    config.limits.memory_bytes = Some(16 << 30);
     assert_eq!(core(&config).timing, Timing::default());
     assert_eq!(
         core(&config).limits.snapshots.hold_bytes_max,
@@ -257,7 +257,10 @@ fn unusual_node_counts_cause_a_warning_and_invalid_ones_an_error() {
         (8, true),
         (9, false),
     ] {
-        let config = ClusterConfig::local(nodes, &ports);
+        let config = ClusterConfig {
+            data_dir: Some("data".into()),
+            ..ClusterConfig::local(nodes, &ports)
+        };
         config.validate().unwrap();
         assert_eq!(
             config.warnings().len(),
@@ -287,6 +290,7 @@ fn unusual_node_counts_cause_a_warning_and_invalid_ones_an_error() {
         "lists 3; list one node",
     );
     let single = ClusterConfig {
+        durability: Some(Durability::Memory),
         mode: Mode::Unreplicated,
         ..ClusterConfig::local(1, &ports)
     };
@@ -703,7 +707,8 @@ fn keys_beside_the_table_cause_warnings() {
             toml::from_str::<ClusterConfig>(text).unwrap().warnings(),
             parsed
         );
-        parsed
+        let others = parsed.into_iter();
+        Vec::from_iter(others.filter(|warning| !warning.contains("only in memory")))
     };
 
     for (key, text) in [
@@ -792,33 +797,38 @@ fn a_written_file_binds_the_same_ports() {
 }
 
 #[test]
-fn memory_on_several_machines_is_a_warning_unless_the_file_asks_for_it() {
-    let warns = |keys: &str, hosts: [&str; 3]| {
-        let node = |(id, host)| {
-            format!("[[nodes]]\nid = {id}\nrequests = '{host}:74{id}0'\npeers = '{host}:74{id}1'\n")
-        };
-        let nodes: String = (1..).zip(hosts).map(node).collect();
-        let config = ClusterConfig::parse(&format!(
-            "key_file = 'key'\nfan_out = 'unicast'\n{keys}\n{nodes}"
-        ))
-        .unwrap();
-        assert_eq!(
-            ClusterConfig::parse(&config.to_toml()).unwrap().warnings(),
-            config.warnings()
-        );
-        config
-            .warnings()
-            .iter()
-            .any(|warning| warning.contains("only in memory"))
-    };
+fn memory_is_a_warning_unless_the_file_asks_for_it() {
+    let warnings = |text| ClusterConfig::parse(text).unwrap().warnings();
+    assert!(warnings("")[0].contains("only in memory"));
+    assert!(warnings("durability = 'memory'").is_empty());
+    assert!(warnings("data_dir = '/data'").is_empty());
+}
 
-    let several = ["192.0.2.1", "192.0.2.2", "192.0.2.2"];
-    assert!(warns("", several));
-    assert!(
-        !warns("durability = 'memory'", several)
-            && !warns("durability = 'os'\ndata_dir = '/data'", several)
-    );
-    assert!(!warns("", ["192.0.2.1"; 3]) && !warns("", ["127.0.0.1", "127.0.0.2", "127.0.0.3"]));
+#[test]
+fn every_path_key_refuses_a_path_that_was_not_expanded() {
+    for key in ["data_dir", "key_file", "runtime_dir"] {
+        assert_parse_error(
+            &format!("{key} = '~/x'"),
+            &format!("`{key}`: `~/x` starts with `~`"),
+        );
+        assert_parse_error(&format!("{key} = '$HOME/x'"), "`$` variable");
+    }
+}
+
+#[test]
+fn a_node_without_a_disk_sizes_its_log_from_its_memory() {
+    let log_mib = |memory_mib: usize| {
+        let mut config = ClusterConfig::parse("durability = 'memory'").unwrap();
+        config.limits.memory_bytes = Some(memory_mib << 20);
+        let node = config.node_config(config.nodes[0].member(), 1, config.initial_membership());
+        (
+            node.limits.retention.bytes_max >> 20,
+            node.limits.snapshots.hold_bytes_max >> 20,
+        )
+    };
+    assert_eq!(log_mib(128), (8, 32));
+    assert_eq!(log_mib(1024), (64, 256));
+    assert_eq!(log_mib(16 << 10), (256, 1024));
 }
 
 #[test]

@@ -390,7 +390,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Lowers the limits to fit a durable node in `memory` bytes.
+    /// Lowers the limits to fit a node in `memory` bytes.
     #[must_use]
     pub fn within_memory(mut self, memory: usize) -> Self {
         let queue_min = self.queue_bytes_min();

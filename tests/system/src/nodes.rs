@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use hovercraft_commands::processes::{Process, Role, wrapped_command};
-use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::create_cluster;
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::NodeId;
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ pub struct Nodes {
 
 impl Nodes {
     /// Writes the configuration without starting any nodes. Unless `config` sets a data directory,
-    /// durable nodes use a temporary one.
+    /// durable nodes use a temporary one. If it sets no durability either, they run in memory.
     ///
     /// # Panics
     /// If the files cannot be written or the configuration is invalid.
@@ -40,6 +40,8 @@ impl Nodes {
             config
                 .data_dir
                 .get_or_insert_with(|| directory.join("data"));
+        } else if config.data_dir.is_none() {
+            config.durability = Some(Durability::Memory);
         }
         if !config.insecure {
             let key = directory.join("key");

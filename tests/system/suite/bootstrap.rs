@@ -1,10 +1,12 @@
 //! Nodes without data wait until their cluster adds them or an operator initializes a new one. See
 //! docs/internals/protocol/restart.md.
 
-use hovercraft_config::ClusterConfig;
+use std::path::{Path, PathBuf};
+
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::config::Mode;
 use system_tests::nodes::Nodes;
-use system_tests::{Scratch, run, unicast_config, until};
+use system_tests::{Finished, Scratch, run, unicast_config, until};
 
 fn kv(cluster: &Nodes, arguments: &[&str]) -> Option<i32> {
     let config = cluster.path();
@@ -28,6 +30,72 @@ fn an_unreplicated_node_starts_again() {
         });
         cluster.kill_all();
     }
+}
+
+/// Writes the cluster's configuration as it would be without `durability`, and returns its path.
+fn silent_on_durability(cluster: &Nodes) -> PathBuf {
+    let path = cluster.directory().join("silent.toml");
+    let config = ClusterConfig {
+        durability: None,
+        data_dir: None,
+        ..cluster.config.clone()
+    };
+    std::fs::write(&path, config.to_toml()).unwrap();
+    path
+}
+
+fn init_with(config: &Path) -> Finished {
+    let config = config.to_str().expect("the path is valid UTF-8");
+    run(["cluster", "init", "--timeout", "60", "--config", config])
+}
+
+#[test]
+fn nodes_without_a_data_dir_form_a_cluster_only_on_request_but_still_rejoin() {
+    let mut cluster = Nodes::new(unicast_config(3)).without_init();
+    let silent = silent_on_durability(&cluster);
+    for id in 1..=3 {
+        cluster.start_by(id, &[], &silent);
+    }
+
+    // The nodes' own configuration counts, even if that of the command has a `data_dir`.
+    let durable = cluster.directory().join("durable.toml");
+    let text = std::fs::read_to_string(&silent).unwrap();
+    std::fs::write(&durable, format!("data_dir = '/unused'\n{text}")).unwrap();
+    for config in [&silent, &durable] {
+        assert!(init_with(config).bad(1).contains("Set `data_dir`"));
+    }
+
+    cluster.init(&[]).good();
+    assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
+    cluster.cluster(&["wait"]).good();
+    cluster.stop(1);
+    cluster.start_by(1, &[], &silent);
+    assert!(init_with(&silent).bad(1).contains("already exists"));
+    cluster.cluster(&["wait"]).good();
+    assert_eq!(kv(&cluster, &["get", "x"]), Some(0));
+}
+
+#[test]
+fn the_configuration_of_init_needs_no_data_dir_if_the_nodes_have_one() {
+    let mut cluster = Nodes::new(ClusterConfig {
+        durability: Some(Durability::Sync),
+        ..unicast_config(1)
+    })
+    .without_init();
+    cluster.start(1);
+    init_with(&silent_on_durability(&cluster)).good();
+}
+
+#[test]
+fn an_unreplicated_node_starts_only_if_its_configuration_accepts_memory() {
+    let mut cluster = Nodes::new(ClusterConfig {
+        mode: Mode::Unreplicated,
+        ..unicast_config(1)
+    })
+    .without_init();
+    cluster.start_by(1, &[], &silent_on_durability(&cluster));
+    assert_eq!(cluster.wait_for_exit(1), Some(2));
+    assert!(cluster.log(1).contains("durability = \"memory\""));
 }
 
 /// Runs a `hovercraft` command and returns its stdout followed by its stderr.

@@ -670,7 +670,16 @@ pub(crate) fn is_in_namespaces(prerequisite: &str) -> bool {
 
 fn configure(keys: &str) {
     let common = "key_file = '/run/key'\nclient.operation_timeout_ms = 60000";
-    fs::write(CONFIG, format!("{common}\n{keys}")).unwrap();
+    let durability = if keys.contains("data_dir") {
+        "sync"
+    } else {
+        "memory"
+    };
+    fs::write(
+        CONFIG,
+        format!("durability = '{durability}'\n{common}\n{keys}"),
+    )
+    .unwrap();
 }
 
 pub(crate) fn nodes(keys: impl Fn(u16) -> String) -> String {

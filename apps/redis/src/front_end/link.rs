@@ -767,6 +767,7 @@ mod tests {
     #[test]
     fn parts_stay_in_the_link_while_the_client_is_held_back_and_follow_when_it_can_read() {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
+        config.durability = Some(hovercraft_config::Durability::Memory);
         config.insecure = true;
         config.fan_out = FanOut::Unicast;
         let mute = ServiceFactory::new(|| Mute);

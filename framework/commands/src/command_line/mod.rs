@@ -2,10 +2,12 @@ mod help;
 pub mod nested;
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use clap::ArgMatches;
+use hovercraft_config::AmbiguousPath;
 use hovercraft_core::Format;
 
 use self::nested::Invocation;
@@ -135,14 +137,29 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
         .find(|command| command.name() == name)
         .expect("the definition has only these commands");
 
+    let levels = || std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
+    let result = levels()
+        .try_for_each(check_paths)
+        .and_then(|()| command.run(matches));
+
     // With `--json` on any level of subcommands, also report a failure as JSON.
-    let mut levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
-    let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
-    command.run(matches).inspect_err(|failure| {
+    let is_json = levels().any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
+    result.inspect_err(|failure| {
         if is_json {
             failure.say_as_json();
         }
     })
+}
+
+/// Refuses any path argument that the shell has left unexpanded, as in `--data=~/data`.
+fn check_paths(matches: &ArgMatches) -> Result<(), Failure> {
+    let ambiguous = matches
+        .ids()
+        .filter_map(|id| matches.try_get_many::<PathBuf>(id.as_str()).ok().flatten())
+        .flatten()
+        .filter_map(|path| AmbiguousPath::of(path))
+        .find(|path| !path.exists());
+    ambiguous.map_or(Ok(()), |path| Err(Failure::usage(path)))
 }
 
 fn installed_definition() -> clap::Command {

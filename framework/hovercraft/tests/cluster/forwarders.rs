@@ -447,6 +447,7 @@ impl Cluster {
         config.fan_out = FanOut::Unicast;
         config.threads = Threads::One;
         config.client.operation_timeout_ms = GUARD.as_millis() as u64;
+        config.durability = Some(hovercraft::config::Durability::Memory);
         config.runtime_dir = Some(directory.clone());
         adapt(&mut config, spare);
 

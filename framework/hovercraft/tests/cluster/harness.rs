@@ -211,11 +211,13 @@ impl<S> Cluster<S> {
     }
 }
 
+/// Returns the configuration of an in-memory cluster on free ports.
 pub(crate) fn config(nodes: usize) -> ClusterConfig {
-    ClusterConfig::local(
-        nodes,
-        &LocalPorts::free(nodes).expect("this machine has free ports"),
-    )
+    let ports = LocalPorts::free(nodes).expect("this machine has free ports");
+    ClusterConfig {
+        durability: Some(hovercraft::config::Durability::Memory),
+        ..ClusterConfig::local(nodes, &ports)
+    }
 }
 
 pub(crate) fn counter(status: &StatusReport, name: &str) -> u64 {

@@ -1374,6 +1374,8 @@ pub struct ConfiguredNode {
     pub address: Address,
     /// Whether the node joins later (`join = true`) instead of being an initial member.
     pub joins: bool,
+    /// Whether the configuration explicitly lets the node keep its data only in memory.
+    pub may_be_in_memory: bool,
 }
 
 /// Cluster initialization. See docs/internals/protocol/restart.md.
@@ -1468,6 +1470,7 @@ impl Operator<dyn Transport + '_> {
         let mut boot_ids = BTreeMap::new();
         let mut silent = Vec::new();
         let mut node_hearing_data = None;
+        let mut node_in_memory = None;
         let mut first_service = None;
         let mut has_run = false;
         for (configured, (_, reply)) in nodes.iter().zip(replies) {
@@ -1475,6 +1478,7 @@ impl Operator<dyn Transport + '_> {
                 node,
                 address,
                 joins,
+                may_be_in_memory,
             } = *configured;
             let mut boot_id = UNCLAIMED;
             if let Some(reply) = reply {
@@ -1494,6 +1498,10 @@ impl Operator<dyn Transport + '_> {
                     node_hearing_data.get_or_insert(node);
                 }
                 has_run |= status.has_heard_data;
+                // Go by the node's report, because it may have another configuration than we do.
+                if status.durability == "memory" && !may_be_in_memory {
+                    node_in_memory.get_or_insert(node);
+                }
 
                 let (other, name) = first_service.get_or_insert((node, status.service.clone()));
                 if *name != status.service {
@@ -1509,6 +1517,15 @@ impl Operator<dyn Transport + '_> {
             if !joins {
                 boot_ids.insert(node, boot_id);
             }
+        }
+
+        // A caller must learn first that the cluster exists, however it keeps its data.
+        if let (Some(node), None) = (node_in_memory, node_hearing_data) {
+            return Err(InitError::Mismatch(format!(
+                "{node} would keep the data only in memory, and lose it when the nodes stop. Set \
+                 `data_dir` in the nodes' configuration and restart them, or accept that loss with \
+                 durability = \"memory\" in this configuration"
+            )));
         }
 
         // If the cluster has run before, even a node that joined later may hold its data.

@@ -19,7 +19,7 @@ use hovercraft_core::snapshot::SnapshotStore;
 use r2p2::Address;
 
 use hovercraft_config::ClientOptions;
-use hovercraft_config::ClusterConfig;
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_runtime::client::ConnectError;
 use hovercraft_runtime::client::Connection;
 
@@ -86,6 +86,7 @@ impl Operator {
                 node: entry.node(),
                 address: entry.requests,
                 joins: entry.join,
+                may_be_in_memory: config.durability == Some(Durability::Memory),
             })
             .collect();
         block_on(self.core.init(&nodes, without, timeout))

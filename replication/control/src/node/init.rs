@@ -28,7 +28,8 @@ pub enum InitErrorKind {
     AlreadyInitialized,
     /// Some nodes didn't answer in time. Nothing was changed.
     Unreachable,
-    /// The configuration doesn't match the running nodes. Nothing was changed.
+    /// The configuration doesn't match the running nodes, or they have no `data_dir` and it doesn't
+    /// set `durability = "memory"`. Nothing was changed.
     Mismatch,
     /// The request couldn't be sent, or the nodes rejected it.
     Failed,

@@ -49,7 +49,7 @@ impl Launcher {
         let node = lifecycle.id();
         let entry = preflight::validated_entry(config, node)?;
 
-        if let Some(warning) = config.memory_warning() {
+        for warning in config.storage_warnings() {
             tracing::warn!(%node, "{warning}");
         }
         if let Some(warning) = preflight::ignored_data_warning(config, node) {

@@ -26,6 +26,7 @@ pub(super) fn validated_entry(
     node: NodeId,
 ) -> Result<NodeEntry, StartError> {
     config.validate()?;
+    config.check_unreplicated_storage()?;
     config.check_node_host_name(node)?;
     if config.durability() == Durability::Os && kernel_boot_id().is_none() {
         return Err(StartError::NoKernelBootId);

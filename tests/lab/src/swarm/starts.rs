@@ -818,6 +818,7 @@ impl Phase<'_> {
             node: NodeId(id),
             address: request_address(id),
             joins: !first.contains(&id),
+            may_be_in_memory: true,
         };
         let nodes: Vec<_> = self.nodes().map(node).collect();
         let datagrams = Rc::clone(&self.init_datagrams);

@@ -59,8 +59,8 @@ impl Site {
         create_cluster(Path::new(KEY)).unwrap();
 
         let nodes = nodes(|id| format!("advertise = '{}:7400'", address(Host::Node(id))));
-        let text =
-            format!("key_file = '{KEY}'\nclient.operation_timeout_ms = 60000\n{keys}{nodes}");
+        let common = "durability = 'memory'\nclient.operation_timeout_ms = 60000";
+        let text = format!("key_file = '{KEY}'\n{common}\n{keys}{nodes}");
         fs::write(XDP, format!("datapath = 'xdp'\n{text}")).unwrap();
         fs::write(SOCKETS, text).unwrap();
         Some(Self {

@@ -9,7 +9,8 @@ use crate::reports::members;
 /// Initialize a new, empty cluster.
 ///
 /// Start the nodes first. The command contacts every configured node, and only proceeds if all of
-/// them confirm that they have no data. Nodes with `join = true` do not have to answer.
+/// them confirm that they have no data. Nodes with `join = true` do not have to answer. The nodes
+/// need a `data_dir`, unless the configuration sets durability = "memory".
 ///
 /// Run it once, by hand, and never from a script that also runs after a failure. If the nodes that
 /// answer have lost their data while others that still have it are unreachable, it creates a second

@@ -1,4 +1,4 @@
-use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_config::ClusterConfig;
 use hovercraft_platform::machine;
 use hovercraft_platform::process::{self, Resource};
 use hovercraft_platform::thread::may_be_realtime;
@@ -67,23 +67,15 @@ pub(super) fn check_limits(config: &ClusterConfig) -> Vec<Finding> {
         }
     }
 
-    let limits = &config.limits;
-    // Without `memory_bytes`, a durable node sizes its queues to fit the available memory.
-    let (key, needed) = match config.durability() {
-        Durability::Memory => (
-            "log_bytes_max",
-            limits.log_bytes_max + limits.unordered_bytes_max + limits.reply_cache_bytes_max,
-        ),
-        _ => ("memory_bytes", limits.memory_bytes.unwrap_or(0)),
-    };
-    let needed = needed as u64;
+    // Without `memory_bytes`, a node sizes its log and queues to fit the available memory.
+    let needed = config.limits.memory_bytes.unwrap_or(0) as u64;
     if let Some(memory) = machine::memory().filter(|memory| *memory < needed) {
         let [memory, needed] = [memory, needed].map(format_size);
         let what = format!("a node may use {memory} of memory, but its limits add up to {needed}");
         findings.push(
             Warning
                 .of(CHECK, what)
-                .todo(format!("Give it more memory, or lower `limits.{key}`.")),
+                .todo("Give it more memory, or lower `limits.memory_bytes`."),
         );
     }
 

@@ -147,12 +147,7 @@ fn check_configuration(config: &ClusterConfig) -> Vec<Finding> {
         ),
     )];
 
-    let warnings = config.warnings();
-    // `warnings` has the advice on memory durability only if the cluster spans several machines.
-    let memory_advice = config
-        .memory_advice()
-        .filter(|advice| !warnings.contains(advice));
-    for warning in warnings.iter().chain(&memory_advice) {
+    for warning in config.warnings() {
         findings.push(Advice.of(CHECK, warning));
     }
     findings

@@ -55,6 +55,7 @@ fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, I
         node: NodeId(id),
         address: request_address(id),
         joins: false,
+        may_be_in_memory: true,
     };
     let nodes = Vec::from_iter((1..=s.config().nodes).map(node));
 
@@ -184,6 +185,7 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
         node: NodeId(id),
         address: request_address(id),
         joins: false,
+        may_be_in_memory: true,
     };
     let mut terminal = Terminal::new(Purpose::Members);
     terminal.start(&mut s, "init", None, async move |operator| {
