@@ -14,5 +14,5 @@ pub const FILES: [(&str, &str); 5] = [
     ("README.md", include_str!("README.md")),
     ("src/main.rs", MAIN),
     ("versions/1.txt", include_str!("versions/1.txt")),
-    (".gitignore", "/target\n*.key\n"),
+    (".gitignore", "/target\n/book-data\n*.key\n"),
 ];

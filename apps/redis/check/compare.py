@@ -91,7 +91,7 @@ class HovercRaft(Machines):
         super().__init__(count)
         nodes = "".join(f'[[nodes]]\nid = {it}\nadvertise = "{host(it)}:7400"\n' for it in self.numbers)
         key = f"{self.directory.name}/key"
-        settings = f'interface = "eth0"\nkey_file = "{key}"\n'
+        settings = f'durability = "memory"\ninterface = "eth0"\nkey_file = "{key}"\n'
         self.config = ["--config", self.write("cluster.toml", settings + nodes)]
         subprocess.run([PROGRAM, "key", "new", key], check=True, capture_output=True)
         for it in self.numbers:

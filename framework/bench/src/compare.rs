@@ -56,8 +56,8 @@ pub struct Args {
         value_parser = clap::value_parser!(u16).range(1..=9)
     )]
     pub nodes: Vec<u16>,
-    /// Durability levels to compare, separated by commas.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "memory")]
+    /// Durability levels to compare, separated by commas. An unreplicated node is always in memory.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "sync")]
     durability: Vec<DurabilityArg>,
     /// Also measure each system without authentication and encryption.
     #[arg(long)]
@@ -245,12 +245,10 @@ impl Args {
         for &mode in &self.modes {
             for &nodes in &self.nodes {
                 for &durability in &self.durability {
-                    let nodes = if mode == ModeArg::Unreplicated {
-                        1
-                    } else {
-                        nodes
+                    let system = match mode {
+                        ModeArg::Unreplicated => GroupArgs::new(mode, 1, DurabilityArg::Memory),
+                        _ => GroupArgs::new(mode, nodes, durability),
                     };
-                    let system = GroupArgs::new(mode, nodes, durability);
                     let mut add = |system| {
                         if !systems.contains(&system) {
                             systems.push(system);

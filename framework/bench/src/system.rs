@@ -10,7 +10,7 @@ use hovercraft_commands::health::Activity;
 use hovercraft_commands::local::{self, LocalCluster, PortBlock};
 use hovercraft_commands::output::{Failure, tell};
 use hovercraft_commands::processes::{Events, NodeCommand};
-use hovercraft_config::{ClientOptions, ClusterConfig, Durability, FanOut};
+use hovercraft_config::{ClientOptions, ClusterConfig, FanOut};
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::requests::repliers::ReplierChoice;
@@ -39,9 +39,9 @@ pub struct GroupArgs {
     /// Number of nodes, 1 to 9 [default: 3; 1 if unreplicated].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(crate) nodes: Option<u16>,
-    /// Which failures an acknowledged write survives.
-    #[arg(long, value_enum, default_value = "memory")]
-    pub(crate) durability: DurabilityArg,
+    /// Which failures an acknowledged write survives [default: sync; memory if unreplicated].
+    #[arg(long, value_enum)]
+    pub(crate) durability: Option<DurabilityArg>,
     /// Nodes take a snapshot whenever their log has grown by this many MiB, 1 to 65535.
     #[arg(
         long,
@@ -68,7 +68,7 @@ impl GroupArgs {
         Self {
             mode,
             nodes: Some(nodes),
-            durability,
+            durability: Some(durability),
             snapshot_mib: DEFAULT_SNAPSHOT_MIB,
             insecure: false,
             portable: false,
@@ -120,7 +120,11 @@ impl GroupArgs {
 
     pub(super) fn apply_to_config(&self, config: &mut ClusterConfig, files: &ClusterFiles) {
         config.mode = self.mode.into();
-        config.durability = Some(self.durability.into());
+        let default_durability = match self.mode {
+            ModeArg::Unreplicated => DurabilityArg::Memory,
+            _ => DurabilityArg::Sync,
+        };
+        files.keep_data_of(config, self.durability.unwrap_or(default_durability).into());
         config.insecure = self.insecure;
         if self.portable {
             Provider::PORTABLE.clone_into(&mut config.datapath);
@@ -128,10 +132,6 @@ impl GroupArgs {
         config.replier_choice = self.replier_choice;
         config.limits.snapshot_bytes = usize::from(self.snapshot_mib) << 20;
         config.limits.memory_bytes = self.memory_bytes;
-        config.data_dir = match self.durability {
-            DurabilityArg::Memory => None,
-            _ => Some(files.runtime_dir()),
-        };
     }
 }
 
@@ -319,11 +319,9 @@ pub(super) fn cluster_name(config: &ClusterConfig) -> String {
     if config.fan_out == FanOut::Unicast {
         name += " by unicast";
     }
-    name += &format!(", N = {}", config.nodes.len());
+    let durability = config.durability().name();
+    name += &format!(", N = {}, {durability}", config.nodes.len());
 
-    if config.durability() != Durability::Memory {
-        name += &format!(", {}", config.durability().name());
-    }
     if config.insecure {
         name += ", insecure";
     }

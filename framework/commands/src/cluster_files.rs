@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use hovercraft_config::trusted::{self, own_uid};
+use hovercraft_config::{ClusterConfig, Durability};
 
 use crate::naming::short_name;
 use crate::output::Failure;
@@ -92,6 +93,12 @@ impl ClusterFiles {
     /// Returns the directory that holds the key file.
     pub fn runtime_dir(&self) -> PathBuf {
         self.path.join("run")
+    }
+
+    /// Sets `config`'s durability, and keeps any data in this directory, so that it's removed too.
+    pub fn keep_data_of(&self, config: &mut ClusterConfig, durability: Durability) {
+        config.durability = Some(durability);
+        config.data_dir = (durability != Durability::Memory).then(|| self.runtime_dir());
     }
 
     /// Removes the cluster's files, but no others in the directory.

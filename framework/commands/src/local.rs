@@ -66,11 +66,7 @@ impl LocalCluster {
         config
             .runtime_dir
             .get_or_insert_with(|| files.runtime_dir());
-        config.validate().map_err(|error| {
-            Failure::usage(format!(
-                "these options do not make a valid cluster: {error}"
-            ))
-        })?;
+        validate(&config)?;
 
         let path = files.config();
         cluster_files::create_private(&path)
@@ -161,8 +157,8 @@ impl LocalCluster {
                     && !was_halted
                 {
                     tell(format_args!(
-                        "n{} is not ready: its service panicked on entry {index}; see \
-                     `hovercraft cluster skip`",
+                        "n{} is not ready: its service panicked on entry {index}; see `hovercraft \
+                         cluster skip`, or delete the data with `hovercraft up --fresh`",
                         report.node
                     ));
                 }
@@ -300,6 +296,14 @@ impl LocalCluster {
     pub fn stop(&mut self, events: &Events) -> Vec<Role> {
         processes::stop_all(self.processes().collect(), events)
     }
+}
+
+pub(crate) fn validate(config: &ClusterConfig) -> Result<(), Failure> {
+    config.validate().map_err(|error| {
+        Failure::usage(format!(
+            "these options do not make a valid cluster: {error}"
+        ))
+    })
 }
 
 pub(crate) fn launch(

@@ -93,6 +93,15 @@ impl Failure {
         self
     }
 
+    /// Adds an alternative to the advice.
+    pub(crate) fn or_else(self, alternative: impl fmt::Display) -> Self {
+        let advice = match &self.advice {
+            Some(advice) => format!("{advice} {alternative}"),
+            None => alternative.to_string(),
+        };
+        self.todo(advice)
+    }
+
     /// Makes `--json` print the failure even after earlier output, so that the reader of a stream
     /// can tell that it was cut short.
     #[doc(hidden)]

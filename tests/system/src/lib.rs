@@ -391,7 +391,8 @@ pub struct Up {
 }
 
 impl Up {
-    /// Starts a cluster and returns once it is ready.
+    /// Starts a cluster and returns once it is ready. It runs with `--memory`, which is faster,
+    /// unless `args` has `--data` or `--config`.
     ///
     /// # Panics
     /// If the cluster does not become ready.
@@ -410,6 +411,9 @@ impl Up {
             .arg("--dir")
             .arg(&directory)
             .args(args);
+        if !args.contains(&"--data") && !args.contains(&"--config") {
+            command.arg("--memory");
+        }
         Self::spawn(command, directory)
     }
 
@@ -430,18 +434,20 @@ impl Up {
         let scratch = Scratch::new();
         let path = scratch.path("cluster.toml");
         std::fs::write(&path, config.to_toml()).expect("the file can be written");
-        let up = Self::start(&["--config", &path]);
+        let up = Self::start(&["--memory", "--config", &path]);
         up.cluster(&["wait"]).good();
         up
     }
 
-    /// Starts a cluster with default options and `TMPDIR` set to `temporary`.
+    /// Starts an in-memory cluster in the default place, with `TMPDIR` set to `temporary`.
     #[track_caller]
     pub fn start_in(temporary: &Path) -> Self {
         // SAFETY: the call has no preconditions and cannot fail.
         let uid = unsafe { libc::getuid() };
         let mut command = Command::new(program());
-        command.args(["up", "--json"]).env("TMPDIR", temporary);
+        command
+            .args(["up", "--json", "--memory"])
+            .env("TMPDIR", temporary);
         Self::spawn(command, temporary.join(format!("hovercraft-{uid}")))
     }
 

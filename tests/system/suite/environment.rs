@@ -59,7 +59,7 @@ fn up_continues_without_a_reader() {
     drop(reader);
 
     let mut up = Command::new(program());
-    up.args(["up", "--dir", &directory])
+    up.args(["up", "--memory", "--dir", &directory])
         .stdin(Stdio::null())
         .stdout(full)
         .stderr(errors);

@@ -122,7 +122,14 @@ fn a_port_in_use_is_named() {
     // `up` prints the same error and stops the other nodes.
     let directory = fresh_directory();
     let directory = directory.to_string_lossy();
-    let finished = run(["up", "--config", &config.path(), "--dir", &directory]);
+    let finished = run([
+        "up",
+        "--memory",
+        "--config",
+        &config.path(),
+        "--dir",
+        &directory,
+    ]);
     assert!(finished.bad(1).contains("already in use"), "{finished:?}");
     assert_eq!(finished.stdout, "");
     assert!(

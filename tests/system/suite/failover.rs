@@ -12,6 +12,8 @@ fn every_kind_of_fault_is_survived_and_measured() {
         "failover",
         "--mode",
         "hovercraft++",
+        "--durability",
+        "memory",
         "--repetitions",
         "1",
         "--rate",

@@ -53,6 +53,7 @@ fn a_cluster_runs_through_the_parser_of_the_host() {
             "up",
             "--json",
             "--verbose",
+            "--memory",
             "--gateway",
             "--dir",
             &directory,

@@ -27,7 +27,10 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
 
     let systems = items(&report["results"]["systems"]);
     let names: Vec<_> = systems.iter().map(|system| &system["name"]).collect();
-    assert_eq!(names, ["unreplicated, N = 1", "hovercraft, N = 3"]);
+    assert_eq!(
+        names,
+        ["unreplicated, N = 1, memory", "hovercraft, N = 3, memory"]
+    );
     for system in systems {
         let used = |resource: &str| system["utilization"][resource].as_f64().unwrap_or(0.0);
         assert!(
@@ -103,9 +106,12 @@ fn xdp_is_compared_with_linux_and_uses_its_rings() {
     let [server, linux, xdp, mixed] = &items(&report["results"]["systems"])[..] else {
         panic!("{report}")
     };
-    assert_eq!(server["name"], "unreplicated, N = 1, linux");
-    assert_eq!(linux["name"], "hovercraft++, N = 3, linux");
-    assert_eq!(mixed["name"], "hovercraft++, N = 3, xdp, clients on linux");
+    assert_eq!(server["name"], "unreplicated, N = 1, memory, linux");
+    assert_eq!(linux["name"], "hovercraft++, N = 3, memory, linux");
+    assert_eq!(
+        mixed["name"],
+        "hovercraft++, N = 3, memory, xdp, clients on linux"
+    );
 
     let uses_rings = |share| {
         [linux, xdp, mixed].map(|row| row["comparison"][share]["least"].as_f64() > Some(0.5))
@@ -130,10 +136,11 @@ fn failover_is_measured_on_xdp() {
     require!("xdp", can_use_xdp());
 
     // The second repetition exercises the replacements of the killed processes.
-    let arguments = "bench failover --datapath xdp --mode hovercraft++ --kinds crash,aggregator \
+    let arguments = "bench failover --durability memory --datapath xdp \
+                     --mode hovercraft++ --kinds crash,aggregator \
                      --repetitions 2 --rate 1k --json";
     let results = &run(arguments.split(' ')).json()["results"];
-    assert_eq!(results["system"], "hovercraft++, N = 3, xdp");
+    assert_eq!(results["system"], "hovercraft++, N = 3, memory, xdp");
     assert!(
         results["rings"]["received"].as_f64() > Some(0.5),
         "{results}"

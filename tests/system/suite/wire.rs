@@ -35,7 +35,11 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     // This client never retransmits, so an election could lose its request.
     config.timing.tolerate_stalls();
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
-    let up = Up::start(&["--config", path.to_str().expect("the path is text")]);
+    let up = Up::start(&[
+        "--memory",
+        "--config",
+        path.to_str().expect("the path is text"),
+    ]);
     up.cluster(&["wait"]).good();
 
     let group = config.request_fan_out();

@@ -26,7 +26,8 @@ const PAPER_SERIAL_SHARE: f64 = 1.0 / 8.0;
 /// Compare clusters with plain Redis, and with Redis using two replicas and `WAIT 1`.
 ///
 /// The workloads are SET and YCSB A to F. Costs are CPU time per operation. A node's cost includes
-/// its Redis server, and the total includes the front end.
+/// its Redis server, and the total includes the front end. All systems keep their data only in
+/// memory.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
     /// Cluster sizes to measure.
@@ -208,6 +209,7 @@ impl System {
             "--app",
             "redis",
             "--json",
+            "--memory",
             "--nodes",
             &nodes.to_string(),
             "--dir",

@@ -42,7 +42,8 @@ pub const EXAMPLES: &str = "Examples:\n  hovercraft bench scale --nodes \
 ///
 /// Each node gets its own network namespace, a share of a core and a rate-limited link, like a
 /// small machine. That lets the load saturate the nodes even though everything runs locally. The
-/// systems take turns over several rounds, and each figure is the median.
+/// systems take turns over several rounds, and each figure is the median. All of them keep their
+/// data in memory, because the nodes would share one disk, and the server can't use any.
 ///
 /// The result shows each system's bottleneck, and warns if it was the load generator or this
 /// machine. The host's network configuration is left untouched.

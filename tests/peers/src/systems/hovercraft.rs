@@ -77,7 +77,9 @@ async fn start(
         .args(["up", "--json", "--nodes", &NODES.to_string(), "--dir"])
         .arg(directory.join("run"))
         .stdout(Stdio::piped());
-    if durability != Durability::Memory {
+    if durability == Durability::Memory {
+        command.arg("--memory");
+    } else {
         command
             .args(["--durability", durability.name(), "--data"])
             .arg(directory.join("data"));

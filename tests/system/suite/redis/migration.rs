@@ -457,6 +457,7 @@ fn export_and_import_upgrade_redis_without_losing_a_write() {
         "up",
         "--app",
         "redis",
+        "--memory",
         "--json",
         "--dir",
         &scratch.path("new"),

@@ -13,7 +13,7 @@ use r2p2_udp::Clock;
 
 use self::measures::Measurements;
 use self::report::{Replies, Report};
-use crate::args::{FanOutArg, ModeArg};
+use crate::args::{DurabilityArg, FanOutArg, ModeArg};
 use crate::catalog::catalog;
 use crate::checked::{CheckedLoad, Clients, Plan, Record, RoundProgress};
 use crate::cluster_files::ClusterFiles;
@@ -52,6 +52,9 @@ pub(crate) struct Args {
     /// Replication mode.
     #[arg(long, value_enum, default_value_t = ModeArg::HovercraftPlusPlus)]
     mode: ModeArg,
+    /// Which failures an acknowledged write survives. The data is deleted when the demo ends.
+    #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
+    durability: DurabilityArg,
     /// How a request reaches all nodes [default: multicast if it works on this machine, otherwise
     /// unicast].
     #[arg(long, value_enum)]
@@ -130,23 +133,21 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     config.mode = args.mode.into();
     config.faults.loss = args.drop;
+    let files = ClusterFiles::temporary()?;
+    files.keep_data_of(&mut config, args.durability.into());
 
     progress.log(format_args!(
-        "starting {} nodes in mode {}",
+        "starting {} nodes in mode {}, with durability {}",
         args.nodes,
-        config.mode.name()
+        config.mode.name(),
+        config.durability().name()
     ));
     let node_command = if app.recording_factory.is_some() {
         NodeCommand::Recording(&app.name)
     } else {
         NodeCommand::ThisBinary(&app.name)
     };
-    let mut cluster = LocalCluster::start(
-        config,
-        Some(ports),
-        ClusterFiles::temporary()?,
-        node_command,
-    )?;
+    let mut cluster = LocalCluster::start(config, Some(ports), files, node_command)?;
     let Some(leader) = cluster.wait_ready(&events)? else {
         return Err(interrupted());
     };

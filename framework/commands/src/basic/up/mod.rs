@@ -1,19 +1,23 @@
+mod data;
 mod front_end;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver};
 
 use hovercraft_config::{ClusterConfig, Durability, FanOut, GatewaySection};
+use hovercraft_core::Mode;
 use serde_json::json;
 
+use self::data::DataDirectory;
 use self::front_end::LocalFrontEnd;
 use crate::any_app::AnyApp;
 use crate::args::{DurabilityArg, FanOutArg, ModeArg, ServiceArgs};
+use crate::catalog::catalog;
 use crate::cluster_files::{self, ClusterFiles};
 use crate::local::{self, LocalCluster, PortBlock};
 use crate::logging;
-use crate::naming::binary_name;
+use crate::naming::{binary_name, short_name};
 use crate::output::{Failure, LAST_LINES_TIMEOUT, say, tell};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
@@ -21,23 +25,25 @@ use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 ///
 /// Each node is a separate process. Once the cluster is ready, a line on stdout lists its addresses
 /// and process ids. `hovercraft call`, `hovercraft status` and `hovercraft cluster` find it
-/// automatically. Without --data, all state is kept in memory, and nothing is left behind on exit.
+/// automatically. The data stays on disk, so the same command in the same directory continues where
+/// this one stopped.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
     hovercraft up                                3 nodes\n  \
     hovercraft up --nodes 5                      tolerate 2 failed nodes\n  \
     hovercraft up --nodes 9 --mode hovercraft++  offload the leader with an aggregator\n  \
     hovercraft up --gateway                      reject excess requests at a gateway\n  \
-    hovercraft up --data ./data                  keep the data across restarts\n  \
+    hovercraft up --fresh                        delete the data, and start over\n  \
+    hovercraft up --memory                       leave nothing behind\n  \
     hovercraft up --exec ./book                  run the nodes with another binary\n  \
-    hovercraft up --dir /tmp/second              a second cluster, whose clients need --config:\n  \
-    hovercraft status --config /tmp/second/default.toml")]
+    hovercraft up --dir second                   a second cluster, whose clients need --config:\n  \
+    hovercraft status --config second/default.toml")]
 pub(crate) struct Args {
     /// Number of nodes, from 1 to 9. Three tolerate one failure, five tolerate two, and so on
-    /// [default: 3, or 1 if unreplicated].
+    /// [default: as many as the data belongs to; otherwise 3, or 1 if unreplicated].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: Option<u16>,
-    /// Replication mode [default: hovercraft, or unreplicated for a single node without --data].
+    /// Replication mode [default: hovercraft, or unreplicated for a single node with --memory].
     #[arg(long, value_enum)]
     mode: Option<ModeArg>,
     #[command(flatten)]
@@ -51,18 +57,25 @@ pub(crate) struct Args {
     /// temporary directory].
     #[arg(long, value_name = "DIRECTORY")]
     dir: Option<PathBuf>,
-    /// Directory for the nodes' data. Any existing data is reused [default: keep everything in
-    /// memory].
+    /// Directory for the nodes' data. Any existing data is reused [default: NAME-data, named after
+    /// this binary, in --dir or else in the working directory].
     #[arg(long, value_name = "DIRECTORY")]
     data: Option<PathBuf>,
-    /// Which failures an acknowledged write survives, with --data [default: sync].
-    #[arg(long, value_enum, requires = "data", value_parser = DurabilityArg::on_disk_parser())]
+    /// Delete the data of earlier runs first.
+    #[arg(long)]
+    fresh: bool,
+    /// Keep the data only in memory, and lose it on exit.
+    #[arg(long, conflicts_with_all = ["data", "fresh", "durability"])]
+    memory: bool,
+    /// Which failures an acknowledged write survives [default: sync].
+    #[arg(long, value_enum, value_parser = DurabilityArg::on_disk_parser())]
     durability: Option<DurabilityArg>,
-    /// Use this configuration instead of generating one.
+    /// Use this configuration instead of generating one. If it sets neither `data_dir` nor
+    /// `durability`, the options for the data apply.
     #[arg(
         long,
         value_name = "FILE",
-        conflicts_with_all = ["nodes", "mode", "fan_out", "gateway", "drop", "data", "durability"]
+        conflicts_with_all = ["nodes", "mode", "fan_out", "gateway", "drop"]
     )]
     config: Option<PathBuf>,
     /// How a request reaches all nodes [default: multicast if it works on this machine, otherwise
@@ -88,22 +101,58 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start_output();
     let events = Events::listen()?;
-    let (mut config, ports) = match &args.config {
-        Some(path) => (ClusterConfig::load(path).map_err(Failure::usage)?, None),
-        None => {
-            let (config, ports) = generate_config(args)?;
-            (config, Some(ports))
-        }
-    };
-
+    let given_config = (args.config.as_ref().map(ClusterConfig::load))
+        .transpose()
+        .map_err(Failure::usage)?;
     let builtin_app = if args.exec.is_none() {
         Some(args.service.app()?)
     } else {
         None
     };
+    let needs_data_directory = needs_data_directory(args, given_config.as_ref())?;
+
+    let directory = args
+        .dir
+        .clone()
+        .unwrap_or_else(cluster_files::default_directory);
+    let files = ClusterFiles::acquire(&directory)?;
+    // Declared before the cluster, so that the lock outlasts the nodes.
+    let data = match &args.data {
+        _ if !needs_data_directory => None,
+        Some(path) => Some(DataDirectory::open(path, true)?),
+        None => Some(DataDirectory::open(
+            &default_data(args, builtin_app),
+            false,
+        )?),
+    };
+
+    let (mut config, ports) = match given_config {
+        Some(config) => (config, None),
+        None => {
+            let kept_data = data.as_ref().filter(|_| !args.fresh);
+            let (config, ports) = generate_config(args, kept_data.and_then(DataDirectory::nodes))?;
+            (config, Some(ports))
+        }
+    };
+    if let Some(data) = &data {
+        config.data_dir = Some(data.path().to_owned());
+        config.durability = args.durability.map(Durability::from);
+    } else if args.memory {
+        config.durability = Some(Durability::Memory);
+    }
     if let Some(app) = builtin_app {
         (app.configure)(&mut config);
     }
+
+    // Don't delete anything for a cluster that can't start.
+    local::validate(&config)?;
+    if let Some(data) = &data {
+        if args.fresh {
+            data.clear()?;
+        }
+        data.prepare_for(config.nodes.len())?;
+    }
+    let earlier_data = data.as_ref().filter(|data| data.has_data());
 
     // The gateway only uses this port for UDP, so it's free for TCP.
     let front_end_port = ports.as_ref().map_or(0, |ports| ports.gateway().port());
@@ -111,17 +160,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         tell(format_args!("note: {warning}"));
     }
 
-    let directory = args
-        .dir
-        .clone()
-        .unwrap_or_else(cluster_files::default_directory);
-    let files = ClusterFiles::acquire(&directory)?;
     let node_command = match &args.exec {
         Some(command) => command.clone(),
         None => NodeCommand::ThisBinary(&args.service.app()?.name),
     };
     let mut cluster = LocalCluster::start(config, ports, files, node_command)?;
-    let Some(leader) = cluster.wait_ready(&events)? else {
+    let leader = cluster
+        .wait_ready(&events)
+        .map_err(|failure| match earlier_data {
+            Some(data) => data.suggest_fresh(failure),
+            None => failure,
+        })?;
+    let Some(leader) = leader else {
         return Ok(stop(&mut cluster, &events));
     };
 
@@ -166,11 +216,54 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 }
 
-fn generate_config(args: &Args) -> Result<(ClusterConfig, PortBlock), Failure> {
+/// Whether `up` has to provide the directory, because nothing else says where the data lives.
+fn needs_data_directory(args: &Args, config: Option<&ClusterConfig>) -> Result<bool, Failure> {
+    if let Some(config) = config.filter(|config| config.has_chosen_storage()) {
+        let is_contradicted = args.data.is_some()
+            || args.fresh
+            || args.durability.is_some()
+            || (args.memory && config.durability() != Durability::Memory);
+        if is_contradicted {
+            return Err(Failure::usage(
+                "--data, --fresh, --memory and --durability do not apply to a configuration that \
+                 sets `data_dir` or `durability`",
+            )
+            .todo("Omit the option, or remove those keys from the file."));
+        }
+        return Ok(false);
+    }
+
+    let mode = config
+        .map(|config| config.mode)
+        .or(args.mode.map(Mode::from));
+    if mode == Some(Mode::Unreplicated) && !args.memory {
+        return Err(
+            Failure::usage("mode unreplicated has no log, so it cannot keep its data")
+                .todo("Add --memory to accept that, or use a single node in another mode."),
+        );
+    }
+    Ok(!args.memory)
+}
+
+/// Each service gets its own directory, and so does a second cluster in `--dir`.
+fn default_data(args: &Args, builtin_app: Option<&AnyApp>) -> PathBuf {
+    let binary = short_name();
+    let name = match builtin_app {
+        Some(app) if catalog().default_app() == Some(&app.name) => format!("{binary}-data"),
+        Some(app) => format!("{binary}-{}-data", app.name),
+        None => format!("{binary}-exec-data"),
+    };
+    args.dir.clone().unwrap_or_default().join(name)
+}
+
+fn generate_config(
+    args: &Args,
+    stored_nodes: Option<usize>,
+) -> Result<(ClusterConfig, PortBlock), Failure> {
     let nodes = match args.nodes {
         Some(nodes) => usize::from(nodes),
         None if args.mode == Some(ModeArg::Unreplicated) => 1,
-        None => 3,
+        None => stored_nodes.unwrap_or(3),
     };
     let (mut config, ports, note) = local::new_config(nodes, args.fan_out.map(FanOut::from))?;
     if let Some(note) = note {
@@ -178,23 +271,13 @@ fn generate_config(args: &Args) -> Result<(ClusterConfig, PortBlock), Failure> {
     }
 
     // A single node without a data directory doesn't need a log.
-    let default_mode = if nodes == 1 && args.data.is_none() {
+    let default_mode = if nodes == 1 && args.memory {
         ModeArg::Unreplicated
     } else {
         ModeArg::Hovercraft
     };
     config.mode = args.mode.unwrap_or(default_mode).into();
 
-    if let Some(data) = &args.data {
-        let data = std::path::absolute(data).map_err(|error| {
-            Failure::usage(format!(
-                "cannot resolve the data directory {}: {error}",
-                data.display()
-            ))
-        })?;
-        config.durability = args.durability.map(Durability::from);
-        config.data_dir = Some(data);
-    }
     if args.gateway {
         config.gateway = Some(GatewaySection {
             address: ports.gateway(),
@@ -205,9 +288,15 @@ fn generate_config(args: &Args) -> Result<(ClusterConfig, PortBlock), Failure> {
     Ok((config, ports))
 }
 
+/// Returns the directory that holds the data, or `None` if it's only in memory.
+fn stored_in(config: &ClusterConfig) -> Option<&Path> {
+    let directory = config.data_dir.as_deref();
+    directory.filter(|_| config.durability() != Durability::Memory)
+}
+
 fn all_nodes_dead_failure(config: &ClusterConfig) -> Failure {
     let failure = Failure::new("all nodes are dead");
-    match &config.data_dir {
+    match stored_in(config) {
         None => failure
             .means("The cluster's state was in memory and is lost.")
             .todo("Start a new cluster."),
@@ -283,6 +372,7 @@ fn ready_line(
             "app": app,
             "leader": leader,
             "config": config,
+            "data": stored_in(&cluster.config),
             "aggregator": cluster.aggregator.as_ref().map(Process::pid),
             "gateway": cluster.gateway.as_ref().map(Process::pid),
             "front_end": front_end,
@@ -321,8 +411,13 @@ fn ready_line(
         ),
     };
 
+    let data = match stored_in(&cluster.config) {
+        Some(directory) => format!("data in {}", directory.display()),
+        None => "data only in memory".to_owned(),
+    };
     format!(
-        "ready: {app} in mode {mode}, leader n{leader}; {}; try `{suggestion}`, stop with Ctrl-C",
+        "ready: {app} in mode {mode}, leader n{leader}; {data}; {}; try `{suggestion}`, stop with \
+         Ctrl-C",
         processes.join(", ")
     )
 }
