@@ -6,6 +6,8 @@ use ring::{digest, hkdf, hmac};
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::{Hasher128 as _, SipHasher24 as SipHasher24Wide};
 
+use crate::salt::{SECOND, WallTime};
+
 /// 32 bytes of secret key material.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; Self::LEN]);
@@ -241,6 +243,13 @@ impl KeyName {
             epoch,
             expiry: u32::from_be_bytes([e0, e1, e2, e3]),
         })
+    }
+
+    pub(crate) const fn expires_at(&self) -> WallTime {
+        match self.expiry {
+            0 => WallTime::MAX,
+            minutes => minutes as WallTime * 60 * SECOND,
+        }
     }
 
     pub(crate) const fn has_client(&self) -> bool {

@@ -12,6 +12,7 @@
 //! - Rejecting a packet that wasn't sealed by a key holder costs only the checks of its
 //!   authentication tags, and no allocation.
 //! - A node replies with at most one short message until the client has validated its address.
+//! - A node sends events only to sessions that have shown it a key that is still valid.
 //!
 //! # Usage
 //!
@@ -35,6 +36,7 @@ mod attempts;
 mod key;
 mod packet;
 mod protector;
+mod recipients;
 mod salt;
 mod sealer;
 mod secrets;

@@ -1,6 +1,6 @@
 use std::ops::Range;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, HEADER_LEN_MAX, KEY, KEY_LEN, SEAL_TAG_LEN, SEALED_KEY_LEN};
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -9,6 +9,7 @@ use crate::key::{GateKey, KeyName, NAME_LEN, Secret};
 use crate::salt::Salt;
 
 const PREFIX_LEN: usize = 2;
+const SESSION: u8 = 1;
 const FORWARDED: u8 = 6;
 const FORWARDED_LEN: usize = r2p2::FORWARDED_LEN;
 
@@ -190,6 +191,20 @@ pub(crate) struct KeyExtension {
 }
 
 pub(crate) fn find_key_extension(packet: &[u8]) -> Option<KeyExtension> {
+    let (offset, value_len) = find_extension(packet, KEY)?;
+    Some(KeyExtension { offset, value_len })
+}
+
+/// Returns the session id and the seq of a plaintext packet.
+pub(crate) fn session_of(packet: &[u8]) -> Option<(u64, u64)> {
+    let (offset, _) = find_extension(packet, SESSION)?;
+    let mut value = packet.get(offset + PREFIX_LEN..)?;
+    Some((value.try_get_u64().ok()?, value.try_get_u64().ok()?))
+}
+
+/// Returns the offset of an extension, and the length of its value.
+#[inline]
+fn find_extension(packet: &[u8], wanted: u8) -> Option<(usize, usize)> {
     let header_len = usize::from(*packet.get(1)?);
     let header = packet.get(..header_len)?;
 
@@ -200,11 +215,8 @@ pub(crate) fn find_key_extension(packet: &[u8]) -> Option<KeyExtension> {
             0 => offset += 1,
             kind => {
                 let len = usize::from(*header.get(offset + 1)?);
-                if *kind == KEY {
-                    return Some(KeyExtension {
-                        offset,
-                        value_len: len,
-                    });
+                if *kind == wanted {
+                    return Some((offset, len));
                 }
                 offset += PREFIX_LEN + len;
             }

@@ -275,6 +275,9 @@ impl Seals {
                 _ => secrets.gateway().protector(base, gateway_address()),
             };
             let mut core = PacketProtector::new(config);
+            if let Some(network_thread) = machine.protectors.first() {
+                core = core.sending_for(&network_thread.core);
+            }
             if let Party::Aggregator(_) = party {
                 core.set_audience(1, MEMBERS_MAX + 1);
             }

@@ -24,7 +24,8 @@ r2p2::counters! {
     packets_refused_full,
     /// Packets refused because their sender hasn't answered a challenge yet.
     packets_refused_unproved,
-    /// Packets not sent because their key is missing, or their header is invalid or too long.
+    /// Packets not sent because their key is missing or may have expired, or their header is
+    /// invalid or too long.
     packets_unsealable,
     /// Decryption keys derived, one for each new salt.
     keys_derived,

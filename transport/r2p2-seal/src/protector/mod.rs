@@ -7,7 +7,8 @@ use std::ops::Range;
 use ahash::RandomState;
 use bytes::{Buf, Bytes};
 use r2p2::wire::{
-    Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN,
+    Answered, ClientKey, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet,
+    SEAL_LEN,
 };
 use r2p2::{Address, guard, mutated, verify};
 
@@ -15,8 +16,9 @@ use crate::attempts::{Attempts, CachedKey};
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
 use crate::packet::{
     CHALLENGE, FORWARDABLE, Malformed, Options, PROOF, Seal, Sealed, TrafficKey,
-    find_key_extension, fingerprint, forwarded_client, parse_seal, receiver,
+    find_key_extension, fingerprint, forwarded_client, parse_seal, receiver, session_of,
 };
+use crate::recipients::Recipients;
 use crate::salt::{CLOCK_TOLERANCE, SECOND, Salt, WallTime};
 use crate::sealer::{Batch, ClientSealer, PacketId, Sealer};
 use crate::tokens::Tokens;
@@ -41,6 +43,7 @@ pub struct PacketProtector {
     requests: Option<Sealer>,
     answers: Option<Sealer>,
     clients: Option<ClientSealer>,
+    recipients: Recipients,
     token_issuer: Option<Tokens>,
     windows: Windows,
     attempts: Attempts,
@@ -156,6 +159,7 @@ impl PacketProtector {
             requests: sealer(config.requests.as_ref(), "requests"),
             answers: sealer(config.answers.as_ref(), "answers"),
             clients: config.clients.clone().map(client_sealer),
+            recipients: Recipients::default(),
             token_issuer: config.addresses.as_ref().map(Tokens::new),
             windows: Windows::new(hasher, config.started, config.window_max),
             attempts: Attempts::new(&seed.expand(&[b"attempts"]), attempt_slots),
@@ -168,6 +172,14 @@ impl PacketProtector {
             counters: ProtectorCounters::default(),
             config,
         }
+    }
+
+    /// Lets this protector seal events for the clients whose requests `receiver` opens on another
+    /// thread of the same node.
+    #[must_use]
+    pub fn sending_for(mut self, receiver: &Self) -> Self {
+        self.recipients = receiver.recipients.clone();
+        self
     }
 
     /// Sets the addresses at which peers reach a socket. The first is its source address.
@@ -366,6 +378,20 @@ impl PacketProtector {
     ) -> Option<Bytes> {
         let [number @ .., _rights, epoch] = *packet.get(key_at + 2..)?.first_chunk::<KEY_LEN>()?;
         let key_number = u64::from_be_bytes(number);
+        // The cluster's own key never expires.
+        if packet[2] >> 4 == MessageType::Event as u8 && key_number != ClientKey::OWNER {
+            let (session, event_number) = session_of(packet)?;
+            // A probe holds no event, and makes a client that we don't know show us its key.
+            let is_probe = event_number == 0;
+            if !is_probe
+                && !self
+                    .recipients
+                    .is_entitled(batch.now, key_number, session, to)
+            {
+                return None;
+            }
+        }
+
         let token = self
             .token_issuer
             .as_mut()
@@ -565,6 +591,14 @@ impl PacketProtector {
             *self.token_mut(socket, from) = seal.token();
         }
 
+        if name.number > ClientKey::OWNER
+            && matches!(self.config.clients, Some((Purpose::Reply, _)))
+            && let Some((session, _)) = session_of(&packet[range.clone()])
+        {
+            let client = sealed.forwarded.unwrap_or(from);
+            self.recipients.record(*name, session, client);
+        }
+
         self.counters.packets_opened += 1;
         Some(range)
     }
@@ -592,7 +626,7 @@ impl PacketProtector {
             }
         }
 
-        if name.expiry != 0 && arrival.now / (60 * SECOND) >= u64::from(name.expiry) {
+        if arrival.now >= name.expires_at() {
             guard!("seal-key-expired");
             return refuse(&mut self.counters.packets_refused_expired);
         }

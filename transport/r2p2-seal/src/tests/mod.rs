@@ -1,5 +1,6 @@
 //! Attacks on the crate's [guarantees](crate).
 
+mod events;
 mod feedback;
 mod recordings;
 mod seals;

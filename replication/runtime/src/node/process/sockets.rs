@@ -397,8 +397,11 @@ impl Sockets {
         // Differs from the network thread's stream, which is just the node id.
         let fault_stream = u64::from(entry.id) | 1 << 32;
         let network = Network::new(Arc::clone(&self.sender), config, fault_stream);
+        let protector = protector
+            .zip(self.queues.protector())
+            .map(|(config, receiver)| PacketProtector::new(config).sending_for(receiver));
         ReplySender {
-            datapath: Protected::new(network, protector.map(PacketProtector::new)),
+            datapath: Protected::new(network, protector),
         }
     }
 
