@@ -2,12 +2,12 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use hovercraft_config::trusted::{self, own_uid};
+use hovercraft_platform::lock::DirectoryLock;
 
 use crate::naming::short_name;
 use crate::output::Failure;
@@ -19,8 +19,8 @@ const CONFIG_NAME: &str = "default.toml";
 #[derive(Debug)]
 pub struct ClusterFiles {
     path: PathBuf,
-    /// A lock on the directory itself, so that a crash can't leave a stale lock file.
-    lock: File,
+    /// `None` only during the drop.
+    lock: Option<DirectoryLock>,
     remove_directory_on_drop: bool,
 }
 
@@ -38,9 +38,8 @@ impl ClusterFiles {
         let is_new = !trusted::check(path).map_err(|error| io_failure("use", error))?;
         trusted::create_directory(path).map_err(|error| io_failure("create", error))?;
 
-        let lock = File::open(path).map_err(|error| io_failure("open", error))?;
-        // SAFETY: the descriptor is open.
-        if unsafe { libc::flock(lock.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
+        let lock = File::open(path).and_then(DirectoryLock::exclusive);
+        if matches!(&lock, Err(error) if error.kind() == io::ErrorKind::WouldBlock) {
             return Err(Failure::new(format!(
                 "a cluster is already running in {}",
                 path.display()
@@ -51,6 +50,8 @@ impl ClusterFiles {
                  Clients then need --config DIRECTORY/default.toml.",
             ));
         }
+
+        let lock = Some(lock.map_err(|error| io_failure("lock", error))?);
 
         // We got the lock, so any files are left over from a cluster that was killed.
         let has_leftovers = !is_new && fs::symlink_metadata(path.join(CONFIG_NAME)).is_ok();
@@ -108,10 +109,11 @@ impl ClusterFiles {
 impl Drop for ClusterFiles {
     fn drop(&mut self) {
         self.remove_files();
+        // The lock has a file in the directory.
+        self.lock = None;
         if self.remove_directory_on_drop {
             _ = fs::remove_dir(&self.path);
         }
-        _ = &self.lock;
     }
 }
 

@@ -83,6 +83,11 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Locks a directory until the guard is dropped, or fails with [`StorageError::InUse`].
     fn lock(&self, directory: &Path) -> Result<Box<dyn Debug + Send>, StorageError>;
 
+    /// Like [`lock`](Self::lock), but writes nothing, and may admit other readers.
+    fn lock_for_reading(&self, directory: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
+        self.lock(directory)
+    }
+
     /// Opens a directory's database, creating both if needed.
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
@@ -118,9 +123,15 @@ pub trait File: Debug + Send {
         self.sync_data()
     }
 
-    /// Evicts a range from the page cache, so the next read hits the disk. Partially covered pages
-    /// stay cached, and dirty ones may.
+    /// Makes this handle's next reads of at least `offsets` come from the disk instead of the page
+    /// cache. Partially covered pages and dirty ones may still come from the cache.
     fn bypass_cache(&self, offsets: Range<u64>);
+
+    /// Evicts the whole file from the page cache, for all handles. Dirty pages may stay.
+    fn evict(&self) -> io::Result<()> {
+        self.bypass_cache(0..self.size()?);
+        Ok(())
+    }
 }
 
 /// A store for a few small values that are overwritten in place.

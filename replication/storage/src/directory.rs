@@ -116,6 +116,14 @@ pub(crate) fn lock(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, 
     files.lock(path)
 }
 
+pub(crate) fn lock_for_reading(
+    files: &Files,
+    path: &Path,
+) -> Result<Box<dyn Debug + Send>, StorageError> {
+    files.check_trusted(path)?;
+    files.lock_for_reading(path)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

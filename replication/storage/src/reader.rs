@@ -317,7 +317,7 @@ impl Wal for DiskWal {
         if let Some(segment) = self.index.segment(pass.segment)
             && pass.segment <= last_number
         {
-            // The last page may still be written to, so leave it cached.
+            // The last page may still be written to, so it may come from the cache.
             let bypass_limit = segment.end;
             let segment = if pass.segment == last_number {
                 pass.last

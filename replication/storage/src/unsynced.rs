@@ -53,8 +53,7 @@ pub(crate) fn evict_segments(
 ) -> Result<(), StorageError> {
     for_each_segment(files, path, segments, |file| {
         file.sync_data()?;
-        file.bypass_cache(0..file.size()?);
-        Ok(())
+        file.evict()
     })
 }
 

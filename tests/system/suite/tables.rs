@@ -3,10 +3,14 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::process::Command;
 
+use hovercraft_platform::lock::DirectoryLock;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, cheapest_disk_durability, run, unicast_config, until};
+use system_tests::{
+    Finished, Scratch, cheapest_disk_durability, finish, program, run, unicast_config, until,
+};
 
 /// Starts three nodes that checkpoint about every 100 entries, under a checked load.
 fn start() -> (Nodes, Load) {
@@ -53,6 +57,54 @@ fn outlast_wal(cluster: &Nodes) {
     cluster.write_bulk(24);
     let first = cluster.directory().join("data/node-1/segment-0000000001");
     until("node 1 has removed its first segment", || !first.exists());
+}
+
+#[test]
+fn tables_backups_and_locks_work_on_a_network_share() {
+    let scratch = Scratch::new();
+    let library = scratch.path("network_share.so");
+    let compiled = Command::new("cc")
+        .args(["-shared", "-fPIC", "-o", &library])
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/suite/network_share.c"
+        ))
+        .status();
+    assert!(compiled.is_ok_and(|status| status.success()));
+    let on_share = || {
+        let mut command = Command::new(program());
+        command.env("LD_PRELOAD", &library);
+        command
+    };
+
+    let mut config = unicast_config(1);
+    config.durability = Some(cheapest_disk_durability());
+    let mut cluster = Nodes::new(config);
+    cluster.start_program(1, on_share(), &[]);
+    kv(&cluster, &["set", "key", "value"]).good();
+    cluster.cluster(&["snapshot"]).good();
+    until("the node has a checkpoint", || {
+        cluster.counter(1, "node.checkpoints_saved") > 0
+    });
+
+    // The scrubber verifies the checksums of the tables' files.
+    cluster.stop(1);
+    cluster.start_program(1, on_share(), &[]);
+    until("the tables are scrubbed", || {
+        cluster.counter(1, "node.scrub_passes") > 0
+    });
+    assert_eq!(kv(&cluster, &["get", "key"]).good().trim(), "value");
+
+    let backups = scratch.path("backups");
+    let back_up = || {
+        let mut command = on_share();
+        command.args(["cluster", "backup", &backups, "--config"]);
+        command.arg(cluster.path());
+        finish(command, b"")
+    };
+    back_up().good();
+    let _held = DirectoryLock::exclusive(fs::File::open(&backups).unwrap()).unwrap();
+    assert!(back_up().bad(1).contains("another process is using"));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Files, the page cache and file systems.
 //!
-//! This module has no function for syncing, because the standard library already does it correctly.
-//! On macOS, `fsync` leaves data in the disk's cache, but [`File::sync_all`] and
-//! [`File::sync_data`] use `F_FULLFSYNC` there. clippy.toml bans calling libc to sync.
+//! Sync files through the standard library. On macOS, `fsync` leaves data in the disk's cache, but
+//! [`File::sync_all`] and [`File::sync_data`] use `F_FULLFSYNC` there. clippy.toml bans calling
+//! libc to sync.
 
 use std::ffi::CString;
 use std::fs::{self, DirBuilder, File};
@@ -10,7 +10,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use crate::{check, entropy};
@@ -77,16 +77,47 @@ pub fn create_unnamed(directory: &Path) -> io::Result<File> {
     create_and_unlink()
 }
 
-/// Evicts a byte range of `file` from the page cache (best effort), so that the next read hits the
-/// disk.
+/// Makes the entries of the directory `path` durable.
+///
+/// Ignores `EINVAL`, because some network and user-space file systems can't sync directories. They
+/// make name changes durable on their own or not at all.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    match File::open(path)?.sync_all() {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+        result => result,
+    }
+}
+
+/// Fills `to` from `offset` with what the disk holds, even if the page cache has a copy.
+///
+/// Where the file system has no direct I/O, this relies on [`drop_cache`]. No other thread may use
+/// `file` meanwhile.
+pub fn read_from_disk(file: &File, to: &mut [u8], offset: u64) -> io::Result<()> {
+    let page_size = page_size();
+    let end = offset + to.len() as u64;
+    let pages = offset - offset % page_size..end.next_multiple_of(page_size);
+
+    #[cfg(target_os = "linux")]
+    if crate::has_linux() && crate::linux::file::read_direct(file, pages.clone(), to, offset)? {
+        return Ok(());
+    }
+    drop_cache(file, pages);
+    file.read_exact_at(to, offset)
+}
+
+pub(crate) fn page_size() -> u64 {
+    // SAFETY: the call accesses no memory.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as u64
+}
+
+/// Asks the system to evict a byte range of `file` from the page cache.
+///
+/// Linux keeps dirty pages, and any large folio (a group of pages) that extends beyond the range.
 pub fn drop_cache(file: &File, offsets: Range<u64>) {
     prefer_linux!(file::drop_cache(file, offsets));
 
     // POSIX has no direct equivalent, so map the range and invalidate the mapping.
-    //
-    // SAFETY: the call accesses no memory.
-    let page_size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as u64;
-    let aligned_start = offsets.start - offsets.start % page_size;
+    let aligned_start = offsets.start - offsets.start % page_size();
     let Ok(len @ 1..) = offsets.end.saturating_sub(aligned_start).try_into() else {
         return;
     };

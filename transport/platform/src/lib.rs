@@ -21,6 +21,7 @@ pub mod entropy;
 pub mod file;
 #[cfg(target_os = "linux")]
 mod linux;
+pub mod lock;
 pub mod machine;
 #[cfg(target_os = "macos")]
 mod macos;

@@ -11,6 +11,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use hovercraft_config::trusted;
+use hovercraft_platform::lock::DirectoryLock;
 
 const PREFIX: &str = "hovercraft-redis-";
 
@@ -19,6 +20,7 @@ const PREFIX: &str = "hovercraft-redis-";
 pub struct Directory {
     path: PathBuf,
     handle: File,
+    lock: Option<DirectoryLock>,
 }
 
 impl Directory {
@@ -32,6 +34,7 @@ impl Directory {
         Ok(Self {
             handle: open_directory(&path)?,
             path,
+            lock: None,
         })
     }
 
@@ -44,7 +47,7 @@ impl Directory {
 
         // Lock the directory before giving it its final name, so that no other node removes it.
         let mut directory = Self::new(parent)?;
-        _ = lock(&directory.handle, libc::LOCK_SH);
+        directory.lock = DirectoryLock::exclusive(open_directory(&directory.path)?).ok();
         let path = parent.join(format!("{PREFIX}{}", new_id()));
         fs::rename(&directory.path, &path)?;
         directory.path = path;
@@ -69,6 +72,8 @@ impl Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
+        // NFS can't remove a directory while the lock has a file open in it.
+        self.lock = None;
         _ = fs::remove_dir_all(&self.path);
     }
 }
@@ -88,7 +93,7 @@ fn remove_if_abandoned(entry: &fs::DirEntry) -> io::Result<()> {
     if handle.metadata()?.uid() != trusted::own_uid() {
         return Ok(());
     }
-    lock(&handle, libc::LOCK_EX | libc::LOCK_NB)?;
+    drop(DirectoryLock::exclusive(handle)?);
     fs::remove_dir_all(entry.path())
 }
 

@@ -206,7 +206,7 @@ fn sign_file(tag: PartialTag, directory: &Path, path: &Path) -> Result<(), Backu
         file.write_all(signature.as_bytes())?;
         // A backup can't be restored without its signature, so make that durable too.
         file.sync_all()?;
-        File::open(directory)?.sync_all()
+        hovercraft_platform::file::sync_directory(directory)
     };
     write().map_err(|source| BackupSignatureError::Io { path, source })
 }

@@ -91,6 +91,8 @@ impl Directory {
         Ok(directory)
     }
 
+    /// Other hosts are kept out by the lock of the node's directory. A lock file in here would keep
+    /// NFS from removing replaced tables that a reader still has open.
     fn lock(&self, is_shared: bool) -> Result<(), StorageError> {
         let (mode, attempts) = if is_shared {
             (libc::LOCK_SH, 1)

@@ -14,12 +14,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::{cmp, fs};
+use std::{cmp, fs, io};
 
 use hovercraft_core::file_system::PAGE;
 use hovercraft_core::snapshot::RECEIVED_SYNC_BYTES;
 use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_platform::entropy;
+use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::table::Writer;
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{Checksum, InternalValue, Metrics, SeqNo, Slice, Table, ValueType};
@@ -500,20 +501,41 @@ impl FileWriter {
     /// Syncs the file and its directory entry. The file must not be empty.
     pub(super) fn finish(self) -> Result<Arc<SortedFile>, StorageError> {
         let Self {
-            writer, mut file, ..
+            writer,
+            handle,
+            mut file,
+            ..
         } = self;
-        let path = file.path();
-        let (written, len) = file
-            .directory
-            .try_write(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
+        let (checksum, len) = file.directory.try_write(|| {
+            let checksum = match writer.finish() {
+                Ok(written) => Some(written.expect("the file has an entry").1),
+                // `lsm-tree` ends by syncing the directory, which some file systems can't do.
+                Err(lsm_tree::Error::Io(error)) if error.raw_os_error() == Some(libc::EINVAL) => {
+                    None
+                }
+                Err(error) => return Err(error),
+            };
+            Ok((checksum, handle.metadata()?.len()))
+        })?;
 
         let unused = file.info.len.saturating_sub(len.next_multiple_of(PAGE));
         file.directory.release_working_space(unused);
 
-        let (_, checksum) = written.expect("the file has an entry");
-        file.info.checksum = checksum.into_u128();
         file.info.len = len;
         file.info.footer = file.directory.try_write(|| file.footer_checksum())?;
+        if let Some(checksum) = checksum {
+            file.info.checksum = checksum.into_u128();
+        } else {
+            // The error took the checksum's place, and doesn't say which call failed. So check that
+            // the file is durable and complete.
+            file.info.checksum = file.directory.try_write(|| {
+                handle.sync_all()?;
+                let mut hash = ChecksummedWriter::new(io::sink());
+                io::copy(&mut &handle, &mut hash)?;
+                Ok(hash.checksum().into_u128())
+            })?;
+            file.directory.try_write(|| file.table())?;
+        }
         file.directory.activity().count_written(len);
         Ok(Arc::new(file))
     }

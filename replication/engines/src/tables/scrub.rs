@@ -1,12 +1,11 @@
 //! Verifies the files on disk against their checksums in the manifest.
 
 use std::fs::File;
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::io::{self, Write as _};
 
 use hovercraft_core::storage::wal::SCRUB_STEP_BYTES;
 use hovercraft_core::storage::{StorageError, io_error_at, is_out_of_descriptors};
-use hovercraft_platform::file::drop_cache;
+use hovercraft_platform::file::read_from_disk;
 use lsm_tree::checksum::ChecksummedWriter;
 
 use super::directory::catch_read_errors;
@@ -59,13 +58,10 @@ impl Scrub {
                 Some(partial) if partial.number == info.number => (partial.offset, partial.hash),
                 _ => (0, ChecksummedWriter::new(io::sink())),
             };
-            // Whole steps keep offsets page-aligned, so that the OS can evict the cached pages.
             let mut bytes = vec![0; (info.len - offset).min(SCRUB_STEP_BYTES as u64) as usize];
             let end = offset + bytes.len() as u64;
             let result = catch_read_errors(|| {
-                let file = File::open(&path)?;
-                drop_cache(&file, offset..offset + SCRUB_STEP_BYTES as u64);
-                file.read_exact_at(&mut bytes, offset)?;
+                read_from_disk(&File::open(&path)?, &mut bytes, offset)?;
                 Ok(hash.write_all(&bytes)?)
             });
             bytes_left = bytes_left.saturating_sub(bytes.len() as u64);
@@ -99,14 +95,13 @@ impl Scrub {
 /// Rewrites the manifest if the copy on disk differs from `expected`.
 fn repair_manifest_if_damaged(tree: &Tree, expected: &[u8]) -> Result<(), StorageError> {
     let path = tree.directory().manifest_path();
-    let mut found = Vec::new();
-    let read = File::open(&path).and_then(|mut file| {
-        let len = (expected.len() as u64).next_multiple_of(SCRUB_STEP_BYTES as u64);
-        drop_cache(&file, 0..len);
-        file.read_to_end(&mut found)
+    let mut found = vec![0; expected.len()];
+    let read = File::open(&path).and_then(|file| {
+        read_from_disk(&file, &mut found, 0)?;
+        Ok(file.metadata()?.len())
     });
     match read {
-        Ok(_) if found == expected => return Ok(()),
+        Ok(len) if len == expected.len() as u64 && found == expected => return Ok(()),
         Err(error) if is_out_of_descriptors(&error) => return Err(io_error_at(&path, error)),
         _ => {}
     }

@@ -110,7 +110,7 @@ fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
     writeln!(file, "{text}")?;
     file.sync_all()?;
     fs::rename(temporary, directory.join(MARKER_FILE))?;
-    File::open(directory)?.sync_all()
+    hovercraft_platform::file::sync_directory(directory)
 }
 
 /// Reads the marker in `directory`, if there is one.
@@ -155,7 +155,7 @@ fn parse_mark(text: &str) -> Option<Mark> {
 /// Removes the marker from `directory`.
 pub fn remove(directory: &Path) -> io::Result<()> {
     fs::remove_file(directory.join(MARKER_FILE))?;
-    File::open(directory)?.sync_all()
+    hovercraft_platform::file::sync_directory(directory)
 }
 
 /// Moves the node's data into a new subdirectory named after incarnation `of`, and returns its

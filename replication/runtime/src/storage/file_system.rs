@@ -1,21 +1,20 @@
 //! [`FileSystem`] implemented with system calls.
 
+use std::cell::Cell;
 use std::fmt::Debug;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use hovercraft_config::trusted::{self, Untrusted};
-use hovercraft_core::file_system::{
-    Access, Background, Database, File, FileSystem, Files, Kind, PAGE,
-};
-use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
-use hovercraft_platform::file::{disk_space, drop_cache};
+use hovercraft_core::file_system::{Access, Background, Database, File, FileSystem, Files, Kind};
+use hovercraft_core::storage::{DiskSpace, StorageError, io_error, io_error_in};
+use hovercraft_platform::file::{disk_space, drop_cache, read_from_disk, sync_directory};
+use hovercraft_platform::lock::DirectoryLock;
 
 use super::engines;
 
@@ -26,17 +25,6 @@ pub fn files() -> Files {
 
 #[derive(Debug)]
 struct OsFileSystem;
-
-/// Unlocks explicitly on drop. Closing isn't enough, because a child process shares the lock until
-/// its `exec`.
-#[derive(Debug)]
-struct DirectoryLock(fs::File);
-
-impl Drop for DirectoryLock {
-    fn drop(&mut self) {
-        _ = self.0.unlock();
-    }
-}
 
 impl FileSystem for OsFileSystem {
     fn kind(&self, path: &Path) -> Option<Kind> {
@@ -68,6 +56,7 @@ impl FileSystem for OsFileSystem {
         };
         Ok(Box::new(OsFile {
             file: options.open(path)?,
+            bypasses_cache: Cell::new(false),
         }))
     }
 
@@ -96,28 +85,20 @@ impl FileSystem for OsFileSystem {
         trusted::create_directory(path).map_err(path_error)
     }
 
-    /// Ignores `EINVAL`, because some network and user-space file systems can't sync directories.
-    /// They make name changes durable on their own or not at all.
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
-        match fs::File::open(path).and_then(|directory| directory.sync_all()) {
-            Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(io_error(error)),
-            _ => Ok(()),
-        }
+        sync_directory(path).map_err(io_error)
     }
 
     fn check_trusted(&self, path: &Path) -> Result<(), StorageError> {
         trusted::check_tree(path).map_err(path_error)
     }
 
-    /// Takes a non-blocking `flock` on the directory itself, so no lock file can be left behind.
     fn lock(&self, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
-        let directory = fs::File::open(path).map_err(io_error)?;
-        // SAFETY: the descriptor is open.
-        if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
-            Ok(Box::new(DirectoryLock(directory)))
-        } else {
-            Err(StorageError::InUse(path.to_owned()))
-        }
+        lock_with(path, DirectoryLock::exclusive)
+    }
+
+    fn lock_for_reading(&self, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
+        lock_with(path, DirectoryLock::shared)
     }
 
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
@@ -138,6 +119,22 @@ impl FileSystem for OsFileSystem {
     }
 }
 
+fn lock_with(
+    path: &Path,
+    lock: fn(fs::File) -> io::Result<DirectoryLock>,
+) -> Result<Box<dyn Debug + Send>, StorageError> {
+    match fs::File::open(path).and_then(lock) {
+        Ok(lock) => Ok(Box::new(lock)),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(StorageError::InUse(path.to_owned()))
+        }
+        Err(error) => Err(io_error_in(
+            format_args!("cannot lock {}", path.display()),
+            error,
+        )),
+    }
+}
+
 fn path_error(error: io::Error) -> StorageError {
     error
         .downcast::<Untrusted>()
@@ -149,6 +146,7 @@ fn path_error(error: io::Error) -> StorageError {
 #[derive(Debug)]
 struct OsFile {
     file: fs::File,
+    bypasses_cache: Cell<bool>,
 }
 
 impl File for OsFile {
@@ -157,7 +155,11 @@ impl File for OsFile {
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buffer, offset)
+        if self.bypasses_cache.get() {
+            read_from_disk(&self.file, buffer, offset)
+        } else {
+            self.file.read_exact_at(buffer, offset)
+        }
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -172,10 +174,13 @@ impl File for OsFile {
         self.file.sync_all()
     }
 
-    fn bypass_cache(&self, offsets: Range<u64>) {
-        let start = offsets.start - offsets.start % PAGE;
-        let end = offsets.end - offsets.end % PAGE;
-        drop_cache(&self.file, start..end);
+    fn bypass_cache(&self, _: Range<u64>) {
+        self.bypasses_cache.set(true);
+    }
+
+    fn evict(&self) -> io::Result<()> {
+        drop_cache(&self.file, 0..self.size()?);
+        Ok(())
     }
 }
 

@@ -65,9 +65,12 @@ pub(super) fn encode_trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
 
 /// Verifies the file's header, trailer and length, but not its chunks.
 pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, StorageError> {
+    identify_open(&*files.open(path, Access::Read).map_err(io_error)?, path)
+}
+
+pub(super) fn identify_open(file: &dyn File, path: &Path) -> Result<SnapshotInfo, StorageError> {
     let damaged =
         |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
-    let file = files.open(path, Access::Read).map_err(io_error)?;
     let len = file.size().map_err(io_error)?;
     if len < (HEADER_LEN + TRAILER_LEN) as u64 {
         return Err(damaged("is too short"));

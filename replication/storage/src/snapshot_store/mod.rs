@@ -26,7 +26,7 @@ use hovercraft_core::storage::{StorageError, io_error};
 
 use self::format::{
     CHECKSUM_LEN, HEADER_LEN, SLOT_LEN, SUFFIX, encode_header, encode_trailer, identify,
-    read_chunk, read_error,
+    identify_open, read_chunk, read_error,
 };
 pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::GradualWriter;
@@ -375,7 +375,10 @@ fn write_trailer(file: &dyn File, info: &SnapshotInfo) -> io::Result<()> {
 }
 
 fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageError> {
-    let info = identify(files, file)?;
+    check_name(identify(files, file)?, file)
+}
+
+fn check_name(info: SnapshotInfo, file: &Path) -> Result<SnapshotInfo, StorageError> {
     if !file.ends_with(file_name(&info)) {
         return Err(StorageError::Damaged(format!(
             "{} contains a snapshot that does not match its name",
@@ -448,7 +451,8 @@ impl SnapshotStore for FileSnapshotStore {
         file.bypass_cache(start * SLOT_LEN..(end + 1) * SLOT_LEN);
 
         if first == 0 {
-            identify_named(&self.files, &self.path_of(&info))?;
+            let path = self.path_of(&info);
+            check_name(identify_open(&*file, &path)?, &path)?;
         }
 
         // Verifying the id takes all chunks, in order.

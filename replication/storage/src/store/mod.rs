@@ -57,8 +57,8 @@ use crate::config::derive;
 use crate::contents::Contents;
 use crate::cursor::Cursor;
 use crate::directory::{
-    SNAPSHOTS, create_directory, list_segments, lock, manifest_path, names_in, remove_file,
-    remove_segment, segment_path, spare_path,
+    SNAPSHOTS, create_directory, list_segments, lock, lock_for_reading, manifest_path, names_in,
+    remove_file, remove_segment, segment_path, spare_path,
 };
 use crate::index::{Extent, IndexParts, IndexWriter};
 use crate::manifest::{Manifest, ManifestKey, SafePoint};
@@ -152,7 +152,7 @@ impl DiskStorage {
         node: NodeId,
         config: &StoreConfig,
     ) -> Result<Option<Self>, StorageError> {
-        Self::open_with(path, group, node, config, |manifest| {
+        Self::open_with(path, group, node, config, lock, |manifest| {
             space::release_spare(config.files(), path, config.segment_bytes())?;
             space::release_ballast(config.files(), path)?;
             Manifest::open(config.files(), manifest)
@@ -200,7 +200,8 @@ impl DiskStorage {
         // Nothing is written, so the seed is irrelevant.
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
         let open_copy = |manifest: &Path| Manifest::open_copy(files, manifest);
-        let Some(mut store) = Self::open_with(path, group, node, &config, open_copy)? else {
+        let opened = Self::open_with(path, group, node, &config, lock_for_reading, open_copy)?;
+        let Some(mut store) = opened else {
             return Ok(None);
         };
 
@@ -215,6 +216,7 @@ impl DiskStorage {
         group: GroupId,
         node: NodeId,
         config: &StoreConfig,
+        lock: impl FnOnce(&Files, &Path) -> Result<Box<dyn Debug + Send>, StorageError>,
         open_manifest: impl FnOnce(&Path) -> Result<Manifest, StorageError>,
     ) -> Result<Option<Self>, StorageError> {
         let files = config.files();
@@ -591,9 +593,8 @@ impl DiskStorage {
             cursor.file().sync_all().map_err(io_error)?;
             if role == SegmentRole::Last {
                 // After a failed sync, the cache may hold batches that will never be written, so
-                // read from the disk. Cover the whole file, as partial pages stay cached.
-                let size = cursor.file().size().map_err(io_error)?;
-                cursor.file().bypass_cache(0..size);
+                // read from the disk.
+                cursor.file().evict().map_err(io_error)?;
             }
         }
 

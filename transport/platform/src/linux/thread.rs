@@ -17,11 +17,15 @@ pub(crate) fn own_cpu_wait() -> Option<Duration> {
 }
 
 pub(crate) fn own_voluntary_switches() -> Option<u64> {
+    u64::try_from(own_usage()?.ru_nvcsw).ok()
+}
+
+pub(super) fn own_usage() -> Option<libc::rusage> {
     // SAFETY: the struct only contains integers.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: the call only writes to `usage`.
     check(unsafe { libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage) }).ok()?;
-    u64::try_from(usage.ru_nvcsw).ok()
+    Some(usage)
 }
 
 pub(crate) fn set_priority(priority: Priority) {

@@ -87,7 +87,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         );
     }
     let is_new_directory = !args.out.exists();
-    let _lock = archive::lock(&args.out)?;
+    let lock = archive::lock(&args.out)?;
 
     let base = history.base_or_fallback(base, &reader.trust);
     let result = reader.with_base(base, |_, replay| {
@@ -96,6 +96,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if result.is_err() {
         _ = Staging::discard(&files(), &args.out);
         if is_new_directory {
+            // The lock has a file in the directory.
+            drop(lock);
             _ = fs::remove_dir(&args.out);
         }
     }
