@@ -94,6 +94,8 @@ services:
       - --config=/client/client.toml
       - --listen=0.0.0.0:8080
       - --tokens=/client/tokens
+      # The port is published only on the host's loopback address.
+      - --trusted-network
     volumes: [client:/client:ro]
     tmpfs: [/tmp]
     # Not /readyz: `init` has waited for the cluster, and a result from before the nodes came back

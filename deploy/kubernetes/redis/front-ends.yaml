@@ -46,6 +46,9 @@ spec:
             - --config=/etc/hovercraft/redis.toml
             - --listen=0.0.0.0:6379
             - --password=default=/etc/hovercraft/password.key
+            # This relies on a pod network that is encrypted, or that only you can read. Otherwise
+            # replace it with --tls-cert and --tls-key, and give the probe's redis-cli --tls.
+            - --trusted-network
           env:
             # For the readiness probe.
             - name: REDISCLI_AUTH

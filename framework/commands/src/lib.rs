@@ -31,6 +31,7 @@ pub mod command;
 pub mod logging;
 pub mod naming;
 pub mod output;
+pub mod plaintext;
 pub mod signals;
 
 // Observing a running cluster.

@@ -261,7 +261,7 @@ class Cluster(Deployment):
             hovercraft key client web --cluster cluster.key --out /root/web.key
             (umask 077; echo {token} /root/web.key >/root/tokens)
             systemd-run --unit web hovercraft http --config /etc/hovercraft/cluster.toml \
-                --listen 0.0.0.0:8080 --tokens /root/tokens --allow-host node-1
+                --listen 0.0.0.0:8080 --tokens /root/tokens --trusted-network --allow-host node-1
         """)
         wait_for("the front end", lambda: self.one.sh("curl --fail localhost:8080/readyz"))
         before = multicast_requests()
@@ -530,6 +530,7 @@ class Redis(Deployment):
     @classmethod
     def start_services(cls):
         cls.one.uncomment("REDIS_OPTIONS")
+        cls.one.sh("sed -i '/^REDIS_OPTIONS=/s/$/ --trusted-network/' /etc/default/hovercraft")
         cls.one.sh("hovercraft key client redis --cluster cluster.key")
         cls.one.write("/shared/redis.password", f"{cls.PASSWORD}\n")
         cls.one.follow(recipe(DEPLOY, "Redis", 1))

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _};
 use std::mem::{Discriminant, discriminant};
+use std::net::ToSocketAddrs as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say, tell};
 use hovercraft_commands::command::{EXIT_FAILED, tell_progress};
 use hovercraft_commands::output::pluralize;
+use hovercraft_commands::plaintext::PlaintextArgs;
 use hovercraft_redis::moving::{
     Directory, Error, Export, ImportProgress, Importer, Observer, Source,
 };
@@ -32,7 +34,8 @@ use r2p2_udp::Clock;
     group = clap::ArgGroup::new("what").required(true).args(["file", "follow", "finish", "abort"]),
     after_help = "Examples:\n  \
         hovercraft redis import dump.rdb\n  \
-        hovercraft redis import --follow 10.0.0.5:6379 --source-password redis.password"
+        hovercraft redis import --follow 10.0.0.5:6379 --source-password redis.password \
+        --trusted-network"
 )]
 pub(super) struct ImportArgs {
     /// An RDB file, from a Redis version no newer than the nodes'.
@@ -46,6 +49,8 @@ pub(super) struct ImportArgs {
     /// User on the source, which needs +psync +replconf +info +time [default: the default user].
     #[arg(long, value_name = "NAME", requires = "source_password")]
     source_user: Option<String>,
+    #[command(flatten)]
+    plaintext: PlaintextArgs,
     /// Finish an import whose --follow process died: keep the data copied so far, without catching
     /// up, and let clients write.
     #[arg(long)]
@@ -68,6 +73,17 @@ pub(super) struct ExportArgs {
 }
 
 pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Failure> {
+    if let (Some(source), Some(_)) = (&args.follow, &args.source_password) {
+        let remedy = "The importer has no TLS, so follow the source through a tunnel, such as \
+                      `ssh -L`.";
+        let addresses = source.to_socket_addrs().map_err(|error| {
+            Failure::new(format!("cannot connect to the source {source}: {error}"))
+        })?;
+        for address in addresses {
+            args.plaintext.check(address.ip(), "passwords", remedy)?;
+        }
+    }
+
     let mut importer = Importer::connect(&client_options(cluster)?).map_err(Failure::new)?;
 
     if let Some(path) = &args.file {

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say};
 use hovercraft_commands::command::{drop_granted_capabilities, start_logging};
+use hovercraft_commands::plaintext::{PlaintextArgs, USE_TLS};
 use hovercraft_redis::{
     AnnouncedAddress, FrontEnd, Options, TlsFiles, UserFile, configure, password,
 };
@@ -22,14 +23,15 @@ use hovercraft_redis::{
 /// `hovercraft up --app redis` starts one. Front ends with the same key and master name send all
 /// Redis Sentinel clients to one of them, and to the next when that one stops. For its own
 /// requests, a front end uses the key in its configuration, which can be any client key with write
-/// permission.
+/// permission. On an address other than loopback, passwords require TLS or --trusted-network.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "Examples:\n  hovercraft redis --listen 127.0.0.1:6379\n  hovercraft redis \
-                  --listen 10.0.0.9:6379 --config cluster.toml --user shop=shop.key\n  hovercraft \
-                  redis --listen 0.0.0.0:6379 --config cluster.toml --password \
-                  default=requirepass.txt\n  hovercraft redis password shop.key"
+                  --listen 10.0.0.9:6379 --config cluster.toml --user shop=shop.key --tls-cert \
+                  chain.pem --tls-key key.pem\n  hovercraft redis --listen 0.0.0.0:6379 --config \
+                  cluster.toml --password default=requirepass.txt --trusted-network\n  hovercraft \
+                  redis password shop.key"
 )]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -72,6 +74,8 @@ pub(super) struct Args {
     /// Private key of the certificate (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    plaintext: PlaintextArgs,
     /// Allow the DEBUG command for users with an operator key.
     #[arg(long)]
     enable_debug_command: bool,
@@ -105,6 +109,14 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
 }
 
 fn serve(args: Args) -> Result<(), Failure> {
+    let has_users = !args.user.is_empty() || !args.password.is_empty();
+    // Without users or --any-user, only this machine's clients get to send the sentinel password.
+    let accepts_passwords = has_users || (args.any_user && args.sentinel_password.is_some());
+    if accepts_passwords && args.tls_cert.is_none() {
+        args.plaintext
+            .check(args.listen.ip(), "passwords", USE_TLS)?;
+    }
+
     drop_granted_capabilities()?;
     start_logging();
     let mut signals = StopSignals::listen()?;
@@ -122,7 +134,7 @@ fn serve(args: Args) -> Result<(), Failure> {
             service: Some(hovercraft_bundled::REDIS.to_owned()),
             ..config.client_options().without_bypass()
         },
-        is_private: args.user.is_empty() && args.password.is_empty() && !args.any_user,
+        is_private: !has_users && !args.any_user,
         users: args.user,
         passwords: args.password,
         sentinel_password: args.sentinel_password,

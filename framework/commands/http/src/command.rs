@@ -7,6 +7,7 @@ use hovercraft_commands::args::ServiceArgs;
 use hovercraft_commands::command::{ClientArgs, drop_granted_capabilities};
 use hovercraft_commands::logging;
 use hovercraft_commands::output::{Failure, say};
+use hovercraft_commands::plaintext::{PlaintextArgs, USE_TLS};
 use hovercraft_commands::signals::StopSignals;
 
 use crate::server::{Access, Server, TlsFiles};
@@ -21,7 +22,8 @@ use crate::sites::Sites;
 /// describes all paths and types. GET /livez and GET /readyz answer health probes.
 ///
 /// On a loopback address, only the current user and root are served. Any other address requires
-/// --tokens or --insecure. Token, key and certificate files can be replaced without a restart.
+/// --tokens or --insecure, and tokens require TLS or --trusted-network there. Token, key and
+/// certificate files can be replaced without a restart.
 ///
 /// The examples assume the method `add(item: String, count: u32)`.
 #[derive(clap::Args, Debug)]
@@ -52,6 +54,8 @@ struct Args {
     /// Private key of the certificate (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    plaintext: PlaintextArgs,
     /// Additional host name that callers may use for this server. Localhost, the server's address
     /// and the names in its certificate are always allowed. May be repeated.
     #[arg(long, value_name = "NAME")]
@@ -102,11 +106,16 @@ impl Args {
             }),
             _ => None,
         };
-        if !is_local && tls.is_none() {
-            tracing::warn!(
-                "without --tls-cert, others on the network can read tokens, sessions, requests \
-                 and replies"
-            );
+        if tls.is_none() {
+            if self.tokens.is_some() {
+                self.plaintext.check(self.listen.ip(), "tokens", USE_TLS)?;
+            } else if !is_local {
+                // With --insecure, the operator has said that only trusted callers can reach us.
+                tracing::warn!(
+                    "without --tls-cert, others on the network can read sessions, requests and \
+                     replies"
+                );
+            }
         }
 
         let sites = Sites::new(&self.allow_host, &self.allow_origin).map_err(Failure::usage)?;

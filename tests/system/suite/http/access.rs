@@ -58,6 +58,48 @@ fn outside_loopback_the_server_needs_tokens() {
 }
 
 #[test]
+fn outside_loopback_tokens_and_passwords_need_tls() {
+    // The configuration is missing, so a command that passes the check still opens no socket.
+    let scratch = Scratch::new();
+    let config = scratch.path("missing.toml");
+    let is_refused = |command: &str| {
+        let finished = run(command.split(' ').chain(["--config", &config]));
+        let is_refused = finished.stderr.contains("add --trusted-network");
+        assert!(
+            is_refused || finished.stderr.contains("missing.toml"),
+            "{finished:?}"
+        );
+        is_refused
+    };
+
+    for command in [
+        "http --tokens file",
+        "redis --user shop=file",
+        "redis --password default=file",
+        "redis --any-user --sentinel-password file",
+    ] {
+        let refusals = [
+            "0.0.0.0:0",
+            "0.0.0.0:0 --trusted-network",
+            "0.0.0.0:0 --tls-cert chain --tls-key key",
+            "127.0.0.1:0",
+        ]
+        .map(|more| is_refused(&format!("{command} --listen {more}")));
+        assert_eq!(refusals, [true, false, false, false], "{command}");
+    }
+    for command in ["http --insecure", "redis", "redis --any-user"] {
+        assert!(!is_refused(&format!("{command} --listen 0.0.0.0:0")));
+    }
+
+    let refusals = ["0.0.0.0:1", "0.0.0.0:1 --trusted-network", "127.0.0.1:1"].map(|more| {
+        is_refused(&format!(
+            "redis import --source-password file --follow {more}"
+        ))
+    });
+    assert_eq!(refusals, [true, false, false]);
+}
+
+#[test]
 fn a_token_gives_only_what_its_key_has() {
     let up = Up::start(&["--app", "counter"]);
     let scratch = Scratch::new();
