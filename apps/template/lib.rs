@@ -9,10 +9,11 @@
 pub const MAIN: &str = include_str!("main.rs");
 
 /// The path and contents of every file in the project.
-pub const FILES: [(&str, &str); 5] = [
+pub const FILES: [(&str, &str); 6] = [
     ("Cargo.toml", include_str!("manifest.toml")),
     ("README.md", include_str!("README.md")),
     ("src/main.rs", MAIN),
     ("versions/1.txt", include_str!("versions/1.txt")),
+    (".cargo/audit.toml", include_str!("audit.toml")),
     (".gitignore", "/target\n*.key\n"),
 ];

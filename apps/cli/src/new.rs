@@ -15,7 +15,8 @@ use hovercraft_template::{FILES, MAIN};
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  hovercraft new book\n  hovercraft new book --from-path \
-                  ../hovercraft"
+                  ../hovercraft\n  hovercraft new book --from-git \
+                  https://example.com/hovercraft.git"
 )]
 pub(super) struct Args {
     /// Name of the project and its binary: lowercase letters, digits, `-` and `_`.
@@ -27,10 +28,18 @@ pub(super) struct Args {
     /// Depend on this checkout of HovercRaft instead of the published crate.
     #[arg(long, value_name = "DIRECTORY")]
     from_path: Option<PathBuf>,
+    /// Depend on this git repository of HovercRaft instead of the published crate. Cargo takes its
+    /// default branch, and records the commit in Cargo.lock.
+    #[arg(long, value_name = "URL", conflicts_with = "from_path", value_parser = parse_url)]
+    from_git: Option<String>,
 }
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
-    let dependency = dependency_toml(args.from_path.as_deref())?;
+    let dependency = match (&args.from_path, &args.from_git) {
+        (Some(checkout), _) => source_toml("path", &crate_in(checkout)?),
+        (_, Some(url)) => source_toml("git", url),
+        _ => concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned(),
+    };
     let path = args.path.unwrap_or_else(|| args.name.clone().into());
     let write_failed = |path: &Path, error: std::io::Error| {
         Failure::new(format!("cannot write {}: {error}", path.display()))
@@ -52,31 +61,34 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
             .map_err(|error| write_failed(&file, error))?;
     }
 
-    say(next_steps(&path, args.from_path.as_deref()));
+    let needs_registry = args.from_path.is_none() && args.from_git.is_none();
+    say(next_steps(&path, needs_registry));
     Ok(ExitCode::SUCCESS)
 }
 
-fn next_steps(path: &Path, checkout: Option<&Path>) -> String {
+fn next_steps(path: &Path, needs_registry: bool) -> String {
     let path = path.display();
     let commands = format!("  cd {path}\n  cargo run -- up");
-    if checkout.is_some() {
+    if !needs_registry {
         return format!("created {path}; start with:\n\n{commands}");
     }
 
     format!(
         "created {path}\n\nHovercRaft is not published yet, so Cargo cannot download it, and the \
-         project does not build as it is.\nCreate it with --from-path CHECKOUT instead, or change \
-         the dependency in {path}/Cargo.toml to:\n\n  hovercraft = {{ path = \
+         project does not build as it is.\nCreate it with --from-git URL or --from-path CHECKOUT \
+         instead, or change the dependency in {path}/Cargo.toml to one of:\n\n  hovercraft = {{ \
+         git = \"URL\" }}\n  hovercraft = {{ path = \
          \"CHECKOUT/framework/hovercraft\" }}\n\nThen start with:\n\n{commands}"
     )
 }
 
-/// The TOML value of the `hovercraft` dependency: a version, or a path into `checkout`.
-fn dependency_toml(checkout: Option<&Path>) -> Result<String, Failure> {
-    let Some(checkout) = checkout else {
-        return Ok(concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned());
-    };
+/// The TOML value of a dependency whose only key is `key`.
+fn source_toml(key: &str, value: &str) -> String {
+    format!("{{ {key} = {} }}", toml::Value::from(value))
+}
 
+/// The absolute path of the `hovercraft` crate in `checkout`.
+fn crate_in(checkout: &Path) -> Result<String, Failure> {
     let path = checkout.join("framework/hovercraft");
     let absolute = path
         .canonicalize()
@@ -86,9 +98,20 @@ fn dependency_toml(checkout: Option<&Path>) -> Result<String, Failure> {
         Failure::usage(format!("HovercRaft was not found at {}", path.display()))
             .todo("Pass the root directory of a checkout to --from-path.")
     })?;
+    Ok(absolute.to_owned())
+}
 
-    let escaped = absolute.replace('\\', "\\\\").replace('"', "\\\"");
-    Ok(format!("{{ path = \"{escaped}\" }}"))
+/// Cargo needs a scheme, unlike git, which also takes paths and `user@host:path`.
+fn parse_url(text: &str) -> Result<String, &'static str> {
+    let is_url = text.split_once("://").is_some_and(|(scheme, rest)| {
+        ["https", "http", "ssh", "git", "file"].contains(&scheme) && !rest.is_empty()
+    });
+    if !is_url || text.contains(char::is_control) {
+        return Err(
+            "expected a URL such as https://HOST/PATH, ssh://git@HOST/PATH or file:///PATH",
+        );
+    }
+    Ok(text.to_owned())
 }
 
 fn fill_template(text: &str, name: &str, dependency: &str) -> String {
@@ -178,8 +201,32 @@ mod tests {
     #[test]
     fn only_a_project_that_needs_the_registry_gets_a_warning() {
         let project = Path::new("shelf");
-        assert!(next_steps(project, None).contains("not published yet"));
-        assert!(!next_steps(project, Some(Path::new("checkout"))).contains("published"));
+        assert!(next_steps(project, true).contains("not published yet"));
+        assert!(!next_steps(project, false).contains("published"));
+    }
+
+    #[test]
+    fn a_source_stays_text_in_the_manifest() {
+        for source in [
+            "https://example.com/book/Book.git",
+            "file:///a\", path = \"b\\'{hovercraft}",
+            "/line\nbreak/\u{7f}é",
+        ] {
+            let manifest = fill_template(FILES[0].1, "shelf", &source_toml("git", source));
+            let manifest: toml::Table = toml::from_str(&manifest).unwrap();
+            let expected = toml::Table::from_iter([("git".to_owned(), source.into())]);
+            assert_eq!(manifest["dependencies"]["hovercraft"], expected.into());
+        }
+    }
+
+    #[test]
+    fn only_urls_that_cargo_accepts_are_taken() {
+        for right in ["https://a/b.git", "ssh://git@a/b", "file:///a b"] {
+            assert_eq!(parse_url(right).as_deref(), Ok(right));
+        }
+        for wrong in ["", "git@a:b.git", "../b", "https://", "https://a/b\n"] {
+            assert!(parse_url(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

@@ -190,6 +190,27 @@ fn a_new_project_never_replaces_files() {
 }
 
 #[test]
+fn a_new_project_can_depend_on_git_and_has_the_exception_for_cargo_audit() {
+    let scratch = Scratch::new();
+    let path = scratch.path("shelf");
+    let url = "https://example.com/hovercraft.git";
+    let created = run(["new", "shelf", "--path", &path, "--from-git", url]);
+    assert!(!created.good().contains("published"), "{created:?}");
+
+    let read = |name| -> toml::Table {
+        toml::from_str(&fs::read_to_string(format!("{path}/{name}")).unwrap()).unwrap()
+    };
+    assert_eq!(
+        read("Cargo.toml")["dependencies"]["hovercraft"]["git"].as_str(),
+        Some(url)
+    );
+    assert_eq!(
+        read(".cargo/audit.toml")["advisories"]["ignore"],
+        vec!["RUSTSEC-2024-0437"].into()
+    );
+}
+
+#[test]
 fn every_binary_has_completions_and_manual_pages_under_its_own_name() {
     let scratch = Scratch::new();
     let directory = PathBuf::from(scratch.path("man1"));
