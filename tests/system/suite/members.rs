@@ -277,6 +277,52 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
 }
 
 #[test]
+fn a_node_with_another_key_is_not_recovered_next_to_the_running_majority() {
+    let mut config = unicast_config(3);
+    config.durability = Some(Durability::Sync);
+    let mut nodes = Nodes::new(config);
+    nodes.start_each(1..=3);
+    nodes.cluster(&["wait", "--timeout", "60"]).good();
+
+    // This leaves n3 with a key file that the others don't accept, as a missed rotation does.
+    let key = nodes.directory().join("other.key");
+    std::fs::copy(nodes.config.key_file.as_ref().unwrap(), &key).unwrap();
+    for step in ["add", "use", "drop"] {
+        run(["key", "replace", step, "--cluster", key.to_str().unwrap()]).good();
+    }
+    let other = ClusterConfig {
+        key_file: Some(key),
+        ..nodes.config.clone()
+    };
+    let path = nodes.directory().join("other.toml");
+    std::fs::write(&path, other.to_toml()).unwrap();
+    nodes.stop(3);
+    nodes.start_by(3, &[], &path);
+
+    let on_n3 = |words: &[&str]| run([words, &["--config", path.to_str().unwrap()]].concat());
+    let recover = ["cluster", "recover", "3", "--lose-what-others-acknowledged"];
+    let refused = on_n3(&recover);
+    assert!(
+        refused.bad(1).contains("may be serving: n1 ("),
+        "{refused:?}"
+    );
+    for command in [&["status"][..], &["doctor", "--json", "--watch=0.1"]] {
+        let advice = on_n3(command).stdout;
+        assert!(advice.contains("may be serving: n1 ("), "{advice}");
+        assert!(!advice.contains("cluster recover"), "{advice}");
+    }
+
+    nodes.stop(1);
+    let refused = on_n3(&recover);
+    assert!(
+        refused.bad(1).contains("may be serving: n2 ("),
+        "{refused:?}"
+    );
+    let forced = on_n3(&[&recover[..], &["--ignore-unreadable"]].concat());
+    assert!(forced.good().contains("n3 continues alone"), "{forced:?}");
+}
+
+#[test]
 fn doctor_reports_a_node_that_a_recovery_has_left_behind() {
     let mut config = unicast_config(3);
     config.durability = Some(Durability::Sync);

@@ -80,7 +80,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         findings.retain(|finding| !matches!(finding.check, "PacketLoss" | "OperationsSlow"));
     }
 
-    if let Some(outage) = outage(&reports, &interval.silent) {
+    if let Some(outage) = outage(&reports, &interval.silent, &interval.listening) {
         findings.retain(|finding| !IMPLIED_BY_OUTAGE.contains(&finding.check));
         findings.insert(0, outage);
     }

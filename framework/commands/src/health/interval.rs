@@ -1,5 +1,6 @@
 use hovercraft_core::node::{Histogram, StatusReport};
 
+use super::probe::Listening;
 use crate::reports::counter;
 
 /// A cluster's activity between two polls.
@@ -9,6 +10,8 @@ pub struct Interval {
     pub nodes: Vec<Activity>,
     /// Ids of the nodes that didn't answer.
     pub silent: Vec<u32>,
+    /// The silent nodes that accept connections. Only probed while no leader answers.
+    pub listening: Vec<Listening>,
     /// The network roles.
     pub roles: Vec<RoleActivity>,
 }

@@ -10,6 +10,7 @@ mod finding;
 mod interval;
 mod observer;
 mod outage;
+mod probe;
 
 pub use diagnosis::{OVERLOADED, diagnose};
 pub(crate) use diagnosis::{
@@ -21,3 +22,5 @@ pub use interval::{Activity, Interval, RoleActivity};
 pub use observer::Observer;
 pub(crate) use observer::configured_roles;
 pub(crate) use outage::outage;
+pub use probe::Listening;
+pub(crate) use probe::{UNREADABLE_REMEDY, describe_listening, listening_members};

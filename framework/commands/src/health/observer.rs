@@ -5,11 +5,13 @@ use std::time::Duration;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::admin::{self, Operator, OperatorError};
+use hovercraft_core::NodeId;
 use r2p2::Address;
 use r2p2_udp::wall_time;
 
 use super::diagnosis::check_single_cluster;
 use super::interval::{Activity, Interval, RoleActivity};
+use super::probe::{Listening, listening_members};
 use crate::output::Failure;
 use crate::reports::counter;
 
@@ -18,6 +20,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polls all of a cluster's processes, following membership changes.
 #[derive(Debug)]
 pub struct Observer {
+    config: ClusterConfig,
     options: ClientOptions,
     /// A connection per node id, so that an unresponsive node doesn't delay the others.
     nodes: BTreeMap<u32, NodeConnection>,
@@ -72,6 +75,7 @@ impl Observer {
             })
             .collect();
         let mut observer = Self {
+            config: config.clone(),
             options,
             nodes: BTreeMap::new(),
             roles,
@@ -89,8 +93,28 @@ impl Observer {
             self.connect()?;
             interval = self.poll_all()?;
         }
+        if interval.leader().is_none() {
+            interval.listening = self.probe_silent(&interval);
+        }
         self.last_interval = interval.clone();
         Ok(interval)
+    }
+
+    fn probe_silent(&mut self, interval: &Interval) -> Vec<Listening> {
+        let reports = interval.nodes.iter().map(|node| &node.now);
+        let answered: Vec<_> = reports
+            .clone()
+            .filter_map(|it| Some((NodeId(it.node as u16), self.nodes.get(&it.node)?.address)))
+            .collect();
+
+        let newest = reports.max_by_key(|report| report.epoch);
+        let Some(node) = newest.and_then(|report| self.nodes.get_mut(&report.node)) else {
+            return Vec::new();
+        };
+        node.operator.forget_cluster();
+        let members = node.operator.members_of(node.address, POLL_TIMEOUT).ok();
+        let membership = members.as_ref().map(|members| &members.membership);
+        listening_members(&self.config, membership, &answered, POLL_TIMEOUT)
     }
 
     fn connect(&mut self) -> Result<(), Failure> {

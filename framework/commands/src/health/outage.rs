@@ -6,6 +6,7 @@ use std::time::Duration;
 use hovercraft_core::node::{STALL_MAX, StatusReport};
 
 use super::finding::{Finding, Severity};
+use super::probe::{Listening, UNREADABLE_REMEDY, describe_listening};
 use crate::output::format_duration;
 use crate::reports::describe_waits;
 
@@ -20,8 +21,12 @@ const ALL_SILENT_REMEDY: &str = "Read their logs, or `/readyz` at their `metrics
     the key file and the firewall.";
 
 /// Returns a finding if the cluster isn't serving, with a summary line and then details for each
-/// node.
-pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Finding> {
+/// node. `listening` has those of the `silent` nodes that are running nonetheless.
+pub(crate) fn outage(
+    reports: &[&StatusReport],
+    silent: &[u32],
+    listening: &[Listening],
+) -> Option<Finding> {
     if is_cluster_serving(reports) {
         return None;
     }
@@ -58,7 +63,14 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
     }
 
     let finding = Severity::Critical.of(NOT_SERVING, lines.join("\n"));
-    Some(if !voters.is_empty() && intact <= voters.len() / 2 {
+    Some(if !listening.is_empty() {
+        // Any last resort would start a second cluster next to them.
+        finding.todo(format!(
+            "These nodes accept connections but do not report their state, so they may be serving: \
+             {}. {UNREADABLE_REMEDY}",
+            describe_listening(listening)
+        ))
+    } else if !voters.is_empty() && intact <= voters.len() / 2 {
         finding.todo(remedy_without_majority(reports, voters))
     } else if !voters.is_empty() && reports.iter().all(|report| report.leader == 0) {
         finding.todo(
@@ -249,7 +261,7 @@ mod tests {
     #[test]
     fn the_remedy_for_lost_state_depends_on_what_the_other_members_have() {
         let remedy = |third| {
-            outage(&[&without_state(1), &without_state(2), &third], &[])
+            outage(&[&without_state(1), &without_state(2), &third], &[], &[])
                 .unwrap()
                 .todo
         };
@@ -266,7 +278,7 @@ mod tests {
         );
         assert!(remedy(intact(3, 100)).starts_with("Read the logs of the nodes under repair"));
 
-        let one_down = outage(&[&without_state(1), &intact(2, 5)], &[3]).unwrap();
+        let one_down = outage(&[&without_state(1), &intact(2, 5)], &[3], &[]).unwrap();
         assert!(
             one_down.todo.starts_with("Read the logs of the missing")
                 && one_down.what.contains("n3 does not answer")
@@ -279,11 +291,11 @@ mod tests {
             is_stale: true,
             ..intact(node, last)
         };
-        let two = outage(&[&stale(1, 7), &stale(2, 9), &intact(3, 8)], &[]).unwrap();
+        let two = outage(&[&stale(1, 7), &stale(2, 9), &intact(3, 8)], &[], &[]).unwrap();
         assert!(two.what.contains("1 of 3 voters answer with their data"));
         assert!(two.todo.contains("stale stores") && two.todo.contains("cluster recover 2"));
 
-        let one = outage(&[&stale(1, 7), &intact(3, 8)], &[2]).unwrap();
+        let one = outage(&[&stale(1, 7), &intact(3, 8)], &[2], &[]).unwrap();
         assert!(one.todo.starts_with("Read the logs of the missing"));
     }
 
@@ -295,7 +307,7 @@ mod tests {
             is_stale: true,
             ..StatusReport::default()
         };
-        let remedy = outage(&[&starting, &intact(3, 4)], &[2]).unwrap().todo;
+        let remedy = outage(&[&starting, &intact(3, 4)], &[2], &[]).unwrap().todo;
         assert!(
             remedy.starts_with("n1 has not loaded") && !remedy.contains("recover 3"),
             "{remedy}"
@@ -310,9 +322,13 @@ mod tests {
             last_term,
             ..intact(node, last)
         };
-        let remedy = outage(&[&stale(1, 2, 12), &stale(2, 3, 11), &stale(3, 3, 10)], &[])
-            .unwrap()
-            .todo;
+        let remedy = outage(
+            &[&stale(1, 2, 12), &stale(2, 3, 11), &stale(3, 3, 10)],
+            &[],
+            &[],
+        )
+        .unwrap()
+        .todo;
         assert!(
             remedy.contains("cluster recover 2 --lose-what-others-acknowledged`"),
             "{remedy}"
@@ -321,9 +337,9 @@ mod tests {
 
     #[test]
     fn the_advice_for_silent_nodes_starts_with_their_logs() {
-        let all = outage(&[], &[1, 2, 3]).unwrap().todo;
+        let all = outage(&[], &[1, 2, 3], &[]).unwrap().todo;
         assert!(all.starts_with("Read their logs, or `/readyz`"), "{all}");
-        let some = outage(&[&intact(1, 9)], &[2, 3]).unwrap().what;
+        let some = outage(&[&intact(1, 9)], &[2, 3], &[]).unwrap().what;
         assert!(
             some.contains("n2 does not answer\n  Read its log, or `/readyz`"),
             "{some}"
@@ -333,12 +349,33 @@ mod tests {
     #[test]
     fn a_learner_is_recovered_only_if_it_has_more_than_the_voters() {
         let remedy = |last| {
-            outage(&[&intact(1, 9), &intact(4, last)], &[2, 3])
+            outage(&[&intact(1, 9), &intact(4, last)], &[2, 3], &[])
                 .unwrap()
                 .todo
         };
         assert!(remedy(9).contains("cluster recover 1"));
         assert!(remedy(10).contains("cluster recover 4"));
+    }
+
+    #[test]
+    fn no_last_resort_is_offered_while_a_silent_member_is_listening() {
+        let address = "10.0.0.2:7401".parse().unwrap();
+        let listening = Listening {
+            node: hovercraft_core::NodeId(2),
+            requests: address,
+            peers: address,
+        };
+        let remedy = outage(&[&intact(1, 9)], &[2, 3], &[listening])
+            .unwrap()
+            .todo;
+        assert!(
+            remedy.contains("may be serving: n2 (10.0.0.2:7401)"),
+            "{remedy}"
+        );
+        assert!(
+            !remedy.contains("recover") && !remedy.contains("restore"),
+            "{remedy}"
+        );
     }
 
     #[test]
@@ -355,6 +392,7 @@ mod tests {
                 &waiting(2, "no leader"),
                 &waiting(3, "no data"),
             ],
+            &[],
             &[],
         )
         .unwrap();
@@ -385,12 +423,12 @@ mod tests {
             ..intact(2, 9)
         };
         assert!(
-            outage(&[&leader, &follower], &[])
+            outage(&[&leader, &follower], &[], &[])
                 .unwrap()
                 .what
                 .contains("n1 has executed nothing for 6.0 s")
         );
-        assert!(outage(&[&follower], &[1]).is_none());
+        assert!(outage(&[&follower], &[1], &[]).is_none());
         assert!(
             outage(
                 &[
@@ -400,6 +438,7 @@ mod tests {
                         ..follower
                     }
                 ],
+                &[],
                 &[]
             )
             .is_none(),

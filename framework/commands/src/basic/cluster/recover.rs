@@ -4,14 +4,19 @@ use std::time::Duration;
 use hovercraft_control::admin::OperatorError;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
+use r2p2::Address;
 use r2p2_udp::Clock;
 
 use super::contact::{ClusterConnection, Options, parse_node};
+use crate::health::{Listening, UNREADABLE_REMEDY, describe_listening, listening_members};
 use crate::output::{Failure, tell};
 use crate::reports::members;
 
 /// Timeout for the other nodes' status. It's short because most of them are dead.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long a member has to accept a connection, and then to report its state. TCP repeats a lost
+/// SYN after a second.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// LAST RESORT: continue with a single node after permanently losing the majority.
 ///
@@ -30,7 +35,9 @@ const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(50);
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if any node still reports a leader, because then there is \
-    nothing to recover.\n\n\
+    nothing to recover. Also if another member accepts TCP connections at its peer address but \
+    does not report its state, because it may be serving. Run the command on a node's machine, \
+    where no firewall hides those addresses.\n\n\
     Examples:\n  \
     hovercraft cluster recover 1 --lose-what-others-acknowledged"
 )]
@@ -41,6 +48,10 @@ pub(super) struct Args {
     /// Confirm that writes held only by the other nodes may be lost.
     #[arg(long, required = true)]
     lose_what_others_acknowledged: bool,
+    /// Continue even if another member accepts connections but does not report its state. If a
+    /// majority is still serving, this splits the cluster in two.
+    #[arg(long)]
+    ignore_unreadable: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -60,6 +71,25 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ))
         .todo("Check `hovercraft status`: a majority may still be running."));
     };
+
+    let unreadable = unreadable_members(&mut contact, node, address)?;
+    if !unreadable.is_empty() {
+        let what = format!(
+            "these members accept connections but do not report their state, so they may be \
+             serving: {}",
+            describe_listening(&unreadable)
+        );
+        if !args.ignore_unreadable {
+            return Err(Failure::new(what)
+                .means("Nothing was changed, because a recovery could split the cluster in two.")
+                .todo(format!(
+                    "{UNREADABLE_REMEDY} If they are really lost, stop them, or add \
+                     --ignore-unreadable."
+                )));
+        }
+        tell(format_args!("warning: {what}"));
+    }
+
     let has_no_leader = status.leader == 0;
     if has_no_leader {
         warn_of_loss(&mut contact, node, &status);
@@ -87,6 +117,45 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
          add each with `hovercraft cluster add`.",
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the other members that are running, but don't report their state.
+///
+/// Fails if one reports a leader, because it may be too slow for the recovery's own check.
+fn unreadable_members(
+    contact: &mut ClusterConnection,
+    node: NodeId,
+    address: Address,
+) -> Result<Vec<Listening>, OperatorError> {
+    let own = contact.operator.members_of(address, contact.timeout)?;
+    let mut listening = listening_members(
+        &contact.config,
+        Some(&own.membership),
+        &[(node, address)],
+        PROBE_TIMEOUT,
+    );
+
+    let mut readable = Vec::new();
+    for member in &listening {
+        let Ok(report) = contact.operator.status(member.requests, PROBE_TIMEOUT) else {
+            continue;
+        };
+        if report.leader != 0 && report.cluster == own.cluster.0 {
+            return Err(OperatorError::HasLeader {
+                address: member.requests,
+                leader: NodeId(report.leader as u16),
+            });
+        }
+        readable.push((report.node, member.requests));
+    }
+
+    // Behind NAT, a member answers at only one of its addresses.
+    listening.retain(|member| {
+        let is_read =
+            |(id, at): &(u32, Address)| *id == u32::from(member.node) || *at == member.requests;
+        !readable.iter().any(is_read)
+    });
+    Ok(listening)
 }
 
 /// Warns about what `node` loses by continuing alone, and lists running nodes that are ahead of it.

@@ -137,7 +137,8 @@ fn query_cluster(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<Role
             })
         };
         let threads: Vec<_> = health::configured_roles(config).map(ask_role).collect();
-        let survey = Survey::query(options);
+        let mut survey = Survey::query(options);
+        survey.probe_silent(config, timeout);
 
         let roles = threads.into_iter().map(|thread| {
             thread

@@ -1,7 +1,8 @@
 use std::thread;
+use std::time::Duration;
 
 use hovercraft_admin::operator::Overview;
-use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClientOptions, ClusterConfig};
 use hovercraft_control::admin::{Operator, OperatorError, StatusError};
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
@@ -10,13 +11,14 @@ use hovercraft_core::{ClusterId, MemberId, Membership, NodeId};
 use hovercraft_multicast::RoleStatus;
 use r2p2::Address;
 
-use crate::health::{self, Finding};
+use crate::health::{self, Finding, Listening};
 use crate::local::leader_of;
 
 pub(super) struct Survey {
     nodes: Vec<NodeReply>,
     /// `None` if no node knows a membership, as before `cluster init`.
     overview: Option<Overview>,
+    listening: Vec<Listening>,
 }
 
 pub(super) struct NodeReply {
@@ -72,6 +74,7 @@ impl Survey {
         let mut survey = Self {
             nodes: ask(configured),
             overview: None,
+            listening: Vec::new(),
         };
         let mut queried: Vec<Address> = configured.iter().map(|(_, address)| *address).collect();
         loop {
@@ -86,6 +89,20 @@ impl Survey {
             for reply in ask(&discovered) {
                 survey.add(reply);
             }
+        }
+    }
+
+    /// If no leader answers, finds out which of the nodes without a report are running.
+    pub(super) fn probe_silent(&mut self, config: &ClusterConfig, timeout: Duration) {
+        let answered: Vec<_> = self
+            .nodes
+            .iter()
+            .filter(|node| node.status.is_ok())
+            .map(|node| (node.id, node.address))
+            .collect();
+        if !answered.is_empty() && self.leader_report().is_none() {
+            let membership = self.members().map(|members| &members.membership);
+            self.listening = health::listening_members(config, membership, &answered, timeout);
         }
     }
 
@@ -247,7 +264,11 @@ impl Survey {
             .filter(|node| node.status.is_err() && self.standing(node) != Standing::Removed)
             .map(|node| node.id.into())
             .collect();
-        health::outage(&Vec::from_iter(self.cluster_reports()), &silent)
+        health::outage(
+            &Vec::from_iter(self.cluster_reports()),
+            &silent,
+            &self.listening,
+        )
     }
 
     /// Explains why the cluster may be unable to commit even though its nodes claim to be serving.
@@ -567,6 +588,7 @@ pub(super) mod tests {
         let mut survey = Survey {
             nodes,
             overview: None,
+            listening: Vec::new(),
         };
         survey.match_with_members();
 
