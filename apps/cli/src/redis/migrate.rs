@@ -1,7 +1,7 @@
 //! `hovercraft redis import` and `hovercraft redis export`.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Read as _};
 use std::mem::{Discriminant, discriminant};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ pub(super) struct ImportArgs {
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  hovercraft redis export dump.rdb")]
 pub(super) struct ExportArgs {
-    /// The file to write, which is replaced if it exists.
+    /// The file to write. An existing RDB file is replaced.
     file: PathBuf,
 }
 
@@ -147,6 +147,20 @@ pub(super) fn export(
         return Err(cannot_write(io::Error::other("not a regular file")));
     }
 
+    let mut start = Vec::new();
+    match File::open(file).and_then(|existing| existing.take(6).read_to_end(&mut start)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(cannot_write(error)),
+        _ => {}
+    }
+    let is_replacing = !start.is_empty();
+    if is_replacing && !start.starts_with(b"REDIS") && start != b"VALKEY" {
+        return Err(Failure::usage(format!(
+            "{} exists and is not an RDB file, so it was not replaced",
+            file.display()
+        ))
+        .todo("Choose another name, or delete the file first."));
+    }
+
     let options = client_options(cluster)?;
     let signals = StopSignals::listen()?;
     let directory = Directory::temporary().map_err(Failure::new)?;
@@ -186,9 +200,14 @@ pub(super) fn export(
     let export = write().inspect_err(|_| _ = fs::remove_file(&partial_file))?;
     drop(line);
     say(format_args!(
-        "exported the state at log entry {} to {}: {} bytes",
+        "exported the state at log entry {} to {}{}: {} bytes",
         export.index(),
         file.display(),
+        if is_replacing {
+            ", replacing the earlier file"
+        } else {
+            ""
+        },
         export.size()
     ));
     Ok(())

@@ -232,6 +232,8 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     let digest = plain.connect().call("DEBUG DIGEST");
     await_digest(&nodes, &digest);
 
+    let refused = redis(&cluster, &["export", &config]);
+    assert!(refused.bad(2).contains("not an RDB file"), "{refused:?}");
     redis(&cluster, &["export", &scratch.path("export.rdb")]).good();
     let mut cli = installed("cli");
     let address = cluster.up.ready["front_end"]["address"].as_str().unwrap();
