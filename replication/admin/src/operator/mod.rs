@@ -42,9 +42,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::admin::{
-    AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation,
-    Precondition, Query, RefusalReason, Release, ServiceReport, SnapshotsReport, parse_node_id,
-    provisional_cluster_id,
+    AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, KeyReport, MembersReport,
+    Operation, Precondition, Query, RefusalReason, Release, ServiceReport, SnapshotsReport,
+    parse_node_id, provisional_cluster_id,
 };
 use hovercraft_core::client::LastError;
 use hovercraft_core::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
@@ -498,6 +498,29 @@ impl Operator<dyn Transport + '_> {
             .into_iter()
             .filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.active);
         Ok(services.max_by_key(|service| service.version()))
+    }
+
+    /// Asks the known nodes once whether they have seen the client key `key` in use.
+    ///
+    /// Returns `None` if no node that records keys answers within `timeout`.
+    pub async fn is_key_used(
+        &mut self,
+        key: u64,
+        timeout: Duration,
+    ) -> Result<Option<bool>, OperatorError> {
+        let is_used = |replies: &Replies| {
+            let reports = replies
+                .iter()
+                .filter_map(|(_, reply)| KeyReport::decode(reply.as_ref()?));
+            reports.map(|report| report.is_used).max()
+        };
+        let grace_after =
+            |replies: &Replies| (is_used(replies) == Some(true)).then_some(Duration::ZERO);
+
+        let nodes = self.known_addresses();
+        let query = AdminCommand::KeyUse(key).encode_with(Precondition::default());
+        let replies = self.ask_until(&nodes, query, timeout, grace_after).await?;
+        Ok(is_used(&replies))
     }
 
     /// Sends a command to the leader, retrying until it is accepted, permanently refused, or

@@ -157,6 +157,15 @@ impl Operator {
         block_on(self.core.service_of(nodes, timeout))
     }
 
+    /// Returns whether any node has seen the client key `key` in use, or `None` if none can tell.
+    pub fn is_key_used(
+        &mut self,
+        key: u64,
+        timeout: Duration,
+    ) -> Result<Option<bool>, OperatorError> {
+        block_on(self.core.is_key_used(key, timeout))
+    }
+
     /// Retries `command` until a leader accepts it.
     pub fn command(
         &mut self,

@@ -98,6 +98,10 @@ pub enum AdminCommand {
     /// Reads executed log entries as an [`EntriesReport`](super::EntriesReport).
     #[prost(message, tag = "20")]
     Entries(Entries),
+    /// Asks whether the receiver has seen this client key in use, for a
+    /// [`KeyReport`](super::KeyReport).
+    #[prost(fixed64, tag = "21")]
+    KeyUse(u64),
 }
 
 /// Identifies a snapshot chunk.
@@ -157,7 +161,7 @@ struct CommandMessage {
     precondition: Precondition,
     #[prost(
         oneof = "AdminCommand",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     command: Option<AdminCommand>,
 }
@@ -227,10 +231,10 @@ impl AdminCommand {
     /// Whether the command is subject to its [`Precondition`].
     ///
     /// `Init` and a process's own `Add` rely on boot ids instead, since their senders have no
-    /// cluster yet. `Chunk` and `Entries` are read-only.
+    /// cluster yet. `Chunk`, `Entries` and `KeyUse` are read-only.
     pub fn has_precondition(&self) -> bool {
         match self {
-            Self::Init(_) | Self::Chunk(_) | Self::Entries(_) => false,
+            Self::Init(_) | Self::Chunk(_) | Self::Entries(_) | Self::KeyUse(_) => false,
             Self::Add(application) => application.announced_node().is_some(),
             _ => true,
         }
@@ -370,6 +374,7 @@ mod tests {
             )),
             AdminCommand::Revoke(u64::MAX),
             AdminCommand::Reinstate(1),
+            AdminCommand::KeyUse(7),
             AdminCommand::Quota(0),
             AdminCommand::DefaultQuota(()),
             AdminCommand::AcceptTime(()),

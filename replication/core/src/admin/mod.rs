@@ -3,9 +3,9 @@
 //! A command is a request with the *admin* extension (docs/internals/protocol/sessions.md), sent to
 //! a node's `requests` address. It bypasses the log, although the changes it causes are logged.
 //!
-//! Any node answers a [`Query`], `chunk` or `entries` with a report. Other commands get an
-//! [`AdminReply`]. Membership and settings changes must go to the leader, whereas commands such as
-//! `snapshot` and `recover` act on the receiver. A node that has no identity yet answers only
+//! Any node answers a [`Query`], `chunk`, `entries` or `key use` with a report. Other commands get
+//! an [`AdminReply`]. Membership and settings changes must go to the leader, whereas commands such
+//! as `snapshot` and `recover` act on the receiver. A node that has no identity yet answers only
 //! `status` and `init`.
 //!
 //! Datagrams can be duplicated or delayed, so each command describes a desired state. If the
@@ -16,6 +16,7 @@
 mod applicant;
 mod command;
 mod entries;
+mod key_use;
 mod members;
 mod precondition;
 mod reply;
@@ -28,6 +29,7 @@ pub use command::{
     Release, Setting, VERSION, parse_node_id, provisional_cluster_id,
 };
 pub use entries::{ConfirmedHash, Entries, EntriesReport, LogStatus};
+pub use key_use::KeyReport;
 pub use members::MembersReport;
 pub use precondition::Precondition;
 pub use reply::{AdminReply, LeaderHint, Refusal, RefusalReason};

@@ -21,6 +21,7 @@ pub(crate) mod request_index;
 mod revocation;
 pub mod settings;
 pub mod tick_entry;
+pub mod used_keys;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use crate::log::entry::{ENTRY_LEN, Entry, EntryKind};
 use crate::log::read_cache::ReadCache;
 use crate::log::request_index::RequestIndex;
 use crate::log::settings::Settings;
+use crate::log::used_keys::UsedKeys;
 use crate::membership::Membership;
 use crate::service::Descriptor;
 use crate::storage::{self, HardState, StoredRecord, Terms};
@@ -111,6 +113,7 @@ pub struct Log {
     request_index: RequestIndex,
     memberships: ConfigHistory<Membership>,
     settings: ConfigHistory<Settings>,
+    used_keys: UsedKeys,
     initial_hard_state: HardState,
     initial_commit: LogIndex,
 }
@@ -136,6 +139,7 @@ impl Log {
             request_index: RequestIndex::default(),
             memberships: ConfigHistory::new(base_index, base),
             settings: ConfigHistory::new(base_index, Settings::default()),
+            used_keys: UsedKeys::default(),
             initial_hard_state: HardState::default(),
             initial_commit: base_index,
         }
@@ -153,6 +157,22 @@ impl Log {
             settings: ConfigHistory::new(self.last(), base),
             ..self
         }
+    }
+
+    /// Sets the client keys that were used before the start of the log.
+    pub fn with_used_keys(self, used_keys: UsedKeys) -> Self {
+        Self { used_keys, ..self }
+    }
+
+    /// The client keys of all entries ever appended, and those [noted](Self::note_key).
+    pub fn used_keys(&self) -> &UsedKeys {
+        &self.used_keys
+    }
+
+    /// Records the client key of a request that gets no entry of its own.
+    #[inline]
+    pub fn note_key(&mut self, key: u64) {
+        self.used_keys.insert(key);
     }
 
     /// Sets whether the entries are also written to a WAL. The log must be empty.
@@ -398,6 +418,7 @@ impl Log {
         if record.entry.is_request() {
             self.request_index
                 .insert(record.entry.request.identity, index);
+            self.used_keys.insert(record.entry.request.key);
         }
 
         if record.entry.kind == EntryKind::Membership {

@@ -127,8 +127,8 @@ use self::recovery::restore::Restoration;
 use self::requests::intake::Intake;
 use self::roles::leader::Leader;
 use crate::admin::{
-    AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason,
-    SnapshotsReport,
+    AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, KeyReport, MembersReport, Query,
+    RefusalReason, SnapshotsReport,
 };
 use crate::applier::digests::StateDigest;
 use crate::applier::{ApplyReport, ExecutedReads, Halt, LocalReadId, RunningReads};
@@ -746,6 +746,10 @@ impl Node {
     /// Returns the query if only the driver can answer it, which it does with
     /// [`Node::answer_admin`].
     pub fn serve_admin(&mut self, now: Instant, request: &AdminRequest) -> Option<Query> {
+        if let Some(key) = request.key {
+            self.parts.replica.note_key(key.number);
+        }
+
         let reply = match Intake::decode_admin(request, context!(self.parts)) {
             Ok(AdminMessage::Query(Query::Status)) => return Some(Query::Status),
             Ok(AdminMessage::Query(Query::Members)) => self.members_report().encode(),
@@ -768,6 +772,10 @@ impl Node {
             }
             Ok(AdminMessage::Command(AdminCommand::Entries(query), _)) => {
                 commands::read_entries(&mut self.parts, query)
+            }
+            Ok(AdminMessage::Command(AdminCommand::KeyUse(key), _)) => {
+                let is_used = self.parts.replica.raft().log().used_keys().contains(key);
+                KeyReport { is_used }.encode()
             }
             Ok(AdminMessage::Command(command, precondition)) => {
                 let result = self

@@ -868,6 +868,7 @@ fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, Memor
         log_time: Instant::ZERO,
         membership: group(),
         settings: settings(),
+        used_keys: Default::default(),
         sessionless,
     };
     let mut snapshot_store = MemorySnapshotStore::new();

@@ -40,6 +40,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
     match incoming {
         Incoming::Request(via, request) => return handle_request(parts, *via, request),
         Incoming::DirectRead(request) => {
+            parts.replica.note_key(request.head.key);
             let is_direct = true;
             if !slow_reads::absorb_retry(parts, request, is_direct) {
                 direct_reads::admit(parts, request);
@@ -48,6 +49,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
         Incoming::Poll { head, number } => slow_reads::handle_poll(parts, head, *number),
         Incoming::Pull(head) => slow_reads::handle_pull(parts, head),
         Incoming::SessionUpdate { via, head, body } => {
+            parts.replica.note_key(head.key);
             parts
                 .time
                 .handle_update(*via, *head, std::mem::take(body), context!(parts));

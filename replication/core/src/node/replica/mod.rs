@@ -350,6 +350,11 @@ impl Replica {
         replaced
     }
 
+    #[inline]
+    pub(super) fn note_key(&mut self, key: u64) {
+        self.raft.log_mut().note_key(key);
+    }
+
     /// Appends the single-member membership entry of a recovery, as a Raft step.
     pub(super) fn append_recovery_membership(&mut self, record: LogRecord) {
         self.persistence

@@ -13,17 +13,20 @@
 //! | 42 each | recently ordered sessionless requests, oldest first |
 //!
 //! Each request is a client address (16) and port (2), an age in nanoseconds (8), and an identity
-//! (16).
+//! (16). From format 2 on, the settings' bytes end with one more protobuf field, the [`UsedKeys`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
+use prost::Message as _;
 use r2p2::{Address, Digest, Instant};
 
+use crate::Format;
 use crate::id::{ClusterId, LogIndex, Term};
 use crate::log::Log;
 use crate::log::settings::Settings;
+use crate::log::used_keys::UsedKeys;
 use crate::membership::Membership;
 use crate::mixing::{mix, mix_bytes};
 use crate::requests::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
@@ -58,10 +61,21 @@ pub struct Meta {
     pub log_time: Instant,
     /// The membership as of the last entry.
     pub membership: Membership,
-    /// The settings as of the last entry.
+    /// The settings as of the last entry. The state has its own copy, which its hash covers. A
+    /// restored cluster starts with this one, so a replay adds the later revocations here.
     pub settings: Settings,
+    /// The client keys that the node has seen in use.
+    pub used_keys: UsedKeys,
     /// The recent sessionless writes up to the last entry, oldest first.
     pub sessionless: Vec<SessionlessWrite>,
+}
+
+/// A field that [`Settings::parse`] skips. Adding it there keeps the metadata readable for release
+/// 0.1, which has to find the format in the settings before it can refuse the snapshot.
+#[derive(prost::Message)]
+struct UsedKeysField {
+    #[prost(fixed64, repeated, tag = "1000")]
+    keys: Vec<u64>,
 }
 
 /// A sessionless write that a snapshot lists for deduplication.
@@ -135,13 +149,18 @@ impl Meta {
         };
         Log::starting_after((self.index, self.term), membership.clone())
             .with_settings(self.settings.clone())
+            .with_used_keys(self.used_keys.clone())
             .with_time(self.log_time)
     }
 
     /// Encodes the metadata.
     pub fn emit(&self) -> Bytes {
         let membership = self.membership.emit();
-        let settings = self.settings.emit();
+        let mut settings = self.settings.emit().to_vec();
+        if self.settings.service.format() >= Format::SECOND {
+            let keys = self.used_keys.to_vec();
+            settings.extend(UsedKeysField { keys }.encode_to_vec());
+        }
         let len = FIXED_HEADER_LEN
             + LENGTH_FIELDS_LEN
             + membership.len()
@@ -196,6 +215,7 @@ impl Meta {
         let membership = Membership::parse(membership)?;
         let settings_len = buf.try_get_u32().ok()? as usize;
         let (settings, mut buf) = buf.split_at_checked(settings_len)?;
+        let used_keys = UsedKeysField::decode(settings).ok()?.keys;
         let settings = Settings::parse(settings)?;
 
         let count = buf.try_get_u32().ok()? as usize;
@@ -224,6 +244,7 @@ impl Meta {
             log_time,
             membership,
             settings,
+            used_keys: used_keys.into_iter().collect(),
             sessionless,
         })
     }
@@ -307,6 +328,7 @@ mod tests {
             log_time: Instant::from_nanos(99),
             membership: Membership::from_voters([(member, addresses)]),
             settings: Settings::default().with_service_version(2),
+            used_keys: UsedKeys::default(),
             sessionless: vec![
                 SessionlessWrite {
                     client: at(9),
@@ -330,6 +352,18 @@ mod tests {
             assert_eq!(Meta::parse(&bytes[..len]), None);
         }
         assert_eq!(Meta::parse(&[&bytes[..], &[0]].concat()), None);
+    }
+
+    #[test]
+    fn the_used_keys_are_stored_from_format_2_on() {
+        let mut meta = sample();
+        meta.used_keys = [9, 7].into_iter().collect();
+        assert_eq!(meta.emit(), sample().emit());
+
+        meta.settings.service = Arc::new(meta.settings.service.with_format(Format::SECOND));
+        let parsed = Meta::parse(&meta.emit()).unwrap();
+        assert_eq!(parsed, meta);
+        assert!(parsed.log_after(&meta.membership).used_keys().contains(7));
     }
 
     #[test]

@@ -1074,6 +1074,7 @@ fn build_meta(
         log_time: log.time_at(index),
         membership: log.membership_at(index).clone(),
         settings: log.settings_at(index).clone(),
+        used_keys: log.used_keys().clone(),
         sessionless: ordered
             .map(|(client, identity, age)| SessionlessWrite {
                 client,
