@@ -8,9 +8,9 @@ use hovercraft_archive::{Archive, ArchiveError, Signature, Signer, Verifier};
 use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::{KeySource, Keys};
 use hovercraft_control::node::OfflineError;
-use hovercraft_core::UnixTime;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
+use hovercraft_core::{ClusterId, LogIndex, Revocation, UnixTime};
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
 
@@ -184,14 +184,17 @@ fn missing_key_failure(source: &KeySource) -> Failure {
         .todo("Pass the key file of the cluster that was backed up with --key, or use --trust.")
 }
 
-/// Verifies the signatures of the backups at `path`.
+/// Verifies the signatures of the backups at `path`, and returns a verifier for further files.
 ///
 /// Always passes for an insecure cluster, which has no key.
-pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
+pub(crate) fn verify(source: KeySource, path: &Path) -> Result<Trust, Failure> {
     match (source.peek().map_err(Failure::new)?, source.path()) {
-        (Some(keys), _) => keys.verify_backup(path).map_err(Failure::new),
-        (None, Some(_)) => Err(missing_key_failure(source)),
-        (None, None) => Ok(()),
+        (Some(keys), _) => {
+            keys.verify_backup(path).map_err(Failure::new)?;
+            Ok(Trust::SignedWith(vec![TrustedKey { source, keys }]))
+        }
+        (None, Some(_)) => Err(missing_key_failure(&source)),
+        (None, None) => Ok(Trust::Everything),
     }
 }
 
@@ -237,6 +240,24 @@ pub(crate) fn mention_later_entries(directory: &Path, backup: &Backup) {
             backup.info.index
         ));
     }
+}
+
+/// Returns [`Archive::revocations_since`], and warns if there may be more.
+pub(crate) fn revocations_since(
+    archive: &Archive,
+    cluster: ClusterId,
+    first: LogIndex,
+    trust: &Trust,
+) -> Vec<Revocation> {
+    let found = archive.revocations_since(cluster, first, trust);
+    // Failing would block the recovery from an archive whose end is damaged.
+    for error in found.errors {
+        tell(format_args!(
+            "warning: the newest revocations may be missing, so repeat them after the restore: \
+             {error}"
+        ));
+    }
+    found.revoked
 }
 
 struct ProgressReader {

@@ -1,19 +1,28 @@
 //! Listing an archive directory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft_core::file_system::{Files, Kind};
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::{ClusterId, LogIndex, UnixTime};
+use hovercraft_core::{ClusterId, LogIndex, Revocation, UnixTime};
 use hovercraft_storage::backups::Backup;
 use hovercraft_storage::directory::names_in;
 use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
 
 use crate::pruner::{Findings, Pruner};
-use crate::{History, Verifier};
+use crate::{ArchiveError, Deleted, History, Verifier};
+
+/// The revocations that an archive knows; see [`Archive::revocations_since`].
+#[derive(Debug, Default)]
+pub struct Revocations {
+    /// Ordered by key number, with each key once.
+    pub revoked: Vec<Revocation>,
+    /// Why newer files, which may revoke more keys, could not be used.
+    pub errors: Vec<ArchiveError>,
+}
 
 /// A listing of an archive. A directory of ordinary backups is an archive without segments.
 #[derive(Debug)]
@@ -77,21 +86,50 @@ impl Archive {
         &self.unreadable
     }
 
+    /// Returns the keys that were last known to be revoked in `cluster`, from entry `first` on, and
+    /// in every cluster that was archived after it. Key numbers are the same in all clusters.
+    pub fn revocations_since(
+        &self,
+        cluster: ClusterId,
+        first: LogIndex,
+        verifier: &dyn Verifier,
+    ) -> Revocations {
+        let mut by_key = BTreeMap::<u64, Revocation>::new();
+        let mut errors = Vec::new();
+        let histories = self.histories.iter();
+        for history in histories.skip_while(|history| history.cluster() != cluster) {
+            let first = if history.cluster() == cluster {
+                first
+            } else {
+                0
+            };
+            let (revoked, error) = history.latest_revocations(first, verifier);
+            errors.extend(error);
+            for new in revoked {
+                let known = by_key.entry(new.key()).or_insert(new);
+                *known = Revocation::new(new.key(), known.epochs().union(new.epochs()));
+            }
+        }
+        Revocations {
+            revoked: by_key.into_values().collect(),
+            errors,
+        }
+    }
+
     /// Deletes the files not needed to recover to any time within `keep` before `now`. `current` is
     /// the cluster being backed up, if known. The caller must hold the directory lock, and must not
     /// be writing a backup.
     ///
     /// A base is read in full before anything that it replaces is deleted.
     ///
-    /// # Errors
-    /// Returns the first failure to delete a file, after trying the others.
+    /// Returns what was deleted, and the first failure to delete a file after trying the others.
     pub fn prune(
         &self,
         now: UnixTime,
         keep: Duration,
         current: Option<ClusterId>,
         verifier: &dyn Verifier,
-    ) -> Result<(), StorageError> {
+    ) -> (Deleted, Result<(), StorageError>) {
         let mut findings = Findings::default();
         let mut pruner = Pruner::new(self, now, keep, verifier, &mut findings);
         pruner.remove_expired(current);

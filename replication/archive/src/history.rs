@@ -246,12 +246,48 @@ impl History {
         Ok(first..=last)
     }
 
-    /// Returns the revoked client keys as of the newest segment, after verifying it.
-    pub fn revoked_keys(&self, verifier: &dyn Verifier) -> Result<Vec<Revocation>, ArchiveError> {
-        let Some(newest) = self.last_segment() else {
-            return Ok(Vec::new());
-        };
-        Ok(self.read(newest, verifier)?.header().revoked.clone())
+    /// Returns the revoked keys as of the newest usable file that reaches entry `first`, and the
+    /// error for the newest file if that one is unusable.
+    pub(crate) fn latest_revocations(
+        &self,
+        first: LogIndex,
+        verifier: &dyn Verifier,
+    ) -> (Vec<Revocation>, Option<ArchiveError>) {
+        enum File<'a> {
+            Base(&'a Backup),
+            Segment(&'a SegmentFile),
+        }
+        // The sort is stable, so a segment, which is cheaper to verify, wins a tie with a base.
+        let bases = self.bases.iter();
+        let mut files: Vec<_> = bases.map(|it| (it.info.index, File::Base(it))).collect();
+        files.extend(self.segments.iter().map(|it| (it.last, File::Segment(it))));
+        files.sort_by_key(|(last, _)| *last);
+
+        let mut first_error = None;
+        for (_, file) in files.iter().rev().take_while(|(last, _)| *last >= first) {
+            let revoked = match file {
+                File::Base(base) => self.revocations_in(base, verifier),
+                File::Segment(segment) => self
+                    .read(segment, verifier)
+                    .map(|segment| segment.header().revoked.clone()),
+            };
+            match revoked {
+                Ok(revoked) => return (revoked, first_error),
+                Err(error) => _ = first_error.get_or_insert(error),
+            }
+        }
+        (Vec::new(), first_error)
+    }
+
+    fn revocations_in(
+        &self,
+        base: &Backup,
+        verifier: &dyn Verifier,
+    ) -> Result<Vec<Revocation>, ArchiveError> {
+        verifier.verify_backup(&base.path)?;
+        let meta = SnapshotMeta::parse(&base.read(&self.files)?.meta);
+        let meta = meta.ok_or_else(|| ArchiveError::Format(base.path.clone()))?;
+        Ok(meta.settings.revoked)
     }
 
     /// Builds the error for the gap between `index` and the next file.

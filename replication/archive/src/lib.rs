@@ -29,10 +29,11 @@ mod staging;
 #[cfg(test)]
 mod tests;
 
-pub use archive::Archive;
+pub use archive::{Archive, Revocations};
 pub use archiver::{Archiver, ArchiverConfig, ArchiverError, Status, Upkeep, UpkeepReport};
 pub use error::ArchiveError;
 pub use history::{History, Range, Target};
+pub use pruner::Deleted;
 pub use replay::{Executed, Observer, Replay, TableFiles};
 pub use signature::{Signature, Signer, Unsigned, Verifier};
 pub use staging::Staging;

@@ -44,13 +44,22 @@ impl Findings {
     }
 }
 
+/// The files that pruning has deleted.
+#[derive(Debug, Default)]
+pub struct Deleted {
+    /// The snapshot files of the bases, whose labels and signatures went with them.
+    pub bases: Vec<PathBuf>,
+    /// The segments, oldest first.
+    pub segments: Vec<PathBuf>,
+}
+
 pub(crate) struct Pruner<'a> {
     archive: &'a Archive,
     now: UnixTime,
     cutoff: UnixTime,
     verifier: &'a dyn Verifier,
     findings: &'a mut Findings,
-    has_removed_base: bool,
+    deleted: Deleted,
     first_error: Option<StorageError>,
 }
 
@@ -69,7 +78,7 @@ impl<'a> Pruner<'a> {
             cutoff: UnixTime::EPOCH + now.since(UnixTime::EPOCH).saturating_sub(keep),
             verifier,
             findings,
-            has_removed_base: false,
+            deleted: Deleted::default(),
             first_error: None,
         }
     }
@@ -129,12 +138,18 @@ impl<'a> Pruner<'a> {
         }
     }
 
-    pub(crate) fn has_removed_base(&self) -> bool {
-        self.has_removed_base
-    }
-
-    pub(crate) fn finish(self) -> Result<(), StorageError> {
-        self.first_error.map_or(Ok(()), Err)
+    pub(crate) fn finish(self) -> (Deleted, Result<(), StorageError>) {
+        // There are thousands of segments a day, so they share a line.
+        let segments = &self.deleted.segments;
+        if let Some((first, last)) = segments.first().zip(segments.last()) {
+            tracing::info!(
+                count = segments.len(),
+                first = %first.display(),
+                last = %last.display(),
+                "removed expired log files"
+            );
+        }
+        (self.deleted, self.first_error.map_or(Ok(()), Err))
     }
 
     /// Returns the bases that were written before the cutoff, newest first.
@@ -264,7 +279,11 @@ impl<'a> Pruner<'a> {
             self.remove_base(&base.path);
         }
         for path in history.segment_paths_up_to(index) {
-            self.record(remove_file(self.archive.files(), path));
+            let removed = remove_file(self.archive.files(), path);
+            if removed.is_ok() {
+                self.deleted.segments.push(path.to_owned());
+            }
+            self.record(removed);
         }
     }
 
@@ -272,7 +291,7 @@ impl<'a> Pruner<'a> {
         let removed = remove_backup(self.archive.files(), path);
         if removed.is_ok() {
             tracing::info!(file = %path.display(), "removed an expired backup");
-            self.has_removed_base = true;
+            self.deleted.bases.push(path.to_owned());
         }
         self.record(removed);
     }

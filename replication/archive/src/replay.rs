@@ -9,6 +9,7 @@ use hovercraft_core::applier::{Applier, Committed, Effect, Part, Work};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::EntryKind;
+use hovercraft_core::log::settings::SettingError;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::service::{Reply, Versions};
 use hovercraft_core::snapshot::{
@@ -16,7 +17,7 @@ use hovercraft_core::snapshot::{
 };
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::{EngineFiles, Store, peek_tables};
-use hovercraft_core::{Instant, LogIndex, Membership, Settings, Skip, UnixTime};
+use hovercraft_core::{Instant, LogIndex, Membership, Revocation, Settings, Skip, UnixTime};
 
 use crate::segment::Segment;
 use crate::{ArchiveError, History, Target, Verifier};
@@ -208,9 +209,26 @@ impl Replay {
         Ok(())
     }
 
+    /// Returns the current settings with the revocations in `later` added.
+    pub fn settings_with(&self, later: &[Revocation]) -> Result<Settings, SettingError> {
+        let current = self.applier.settings();
+        later.iter().try_fold(current.clone(), |settings, new| {
+            let known = current.revoked.iter().find(|old| old.key() == new.key());
+            let epochs = known.map_or(new.epochs(), |old| old.epochs().union(new.epochs()));
+            settings.with_revocation(new.key(), epochs)
+        })
+    }
+
     /// Writes the state to `store` as the snapshot that a node would have taken at this entry.
-    pub fn save(&self, store: &mut dyn SnapshotStore) -> Result<SnapshotInfo, StorageError> {
-        let SnapshotRequest { index, term, meta } = self.snapshot_wanted();
+    ///
+    /// `settings` come from [`settings_with`](Self::settings_with). They go into the metadata,
+    /// where a restored cluster takes its first settings from, so the state stays exact.
+    pub fn save(
+        &self,
+        store: &mut dyn SnapshotStore,
+        settings: Settings,
+    ) -> Result<SnapshotInfo, StorageError> {
+        let SnapshotRequest { index, term, meta } = self.snapshot_wanted(settings);
         let saved = store.put(index, term, &meta, Box::new(self.applier.freeze()));
         self.check_tables()?;
         saved
@@ -343,6 +361,9 @@ impl Replay {
                 self.meta.membership = Membership::parse(&committed.body)
                     .expect("the segment has checked its records");
             }
+            EntryKind::Request | EntryKind::SessionOpen => {
+                self.meta.used_keys.insert(committed.entry.request.key);
+            }
             _ => {}
         }
 
@@ -378,7 +399,8 @@ impl Replay {
         if let Some(store) = self.applier.store()
             && growth >= self.table_growth_at_checkpoint + CHECKPOINT_BYTES
         {
-            let saved = self.applier.freeze().save(store, &self.snapshot_wanted())?;
+            let wanted = self.snapshot_wanted(self.applier.settings().clone());
+            let saved = self.applier.freeze().save(store, &wanted)?;
             if let SnapshotStoreEvent::NotSaved(Some(error)) = saved {
                 return Err(error);
             }
@@ -392,11 +414,12 @@ impl Replay {
         self.applier.store().map_or(Ok(()), |store| store.check())
     }
 
-    fn snapshot_wanted(&self) -> SnapshotRequest {
+    fn snapshot_wanted(&self, settings: Settings) -> SnapshotRequest {
         let meta = SnapshotMeta {
             known_in: self.meta.known_in.max(self.meta.term),
             log_time: self.clock.log_time(),
-            settings: self.applier.settings().clone(),
+            settings,
+            used_keys: self.meta.used_keys.clone(),
             // A restore drops the sessionless requests anyway.
             sessionless: Vec::new(),
             membership: self.meta.membership.clone(),

@@ -171,6 +171,7 @@ impl Fixture {
                 addresses,
             )]),
             settings: state.settings().clone(),
+            used_keys: Default::default(),
             sessionless: Vec::new(),
         };
 
@@ -263,6 +264,7 @@ impl Fixture {
         let keep = Duration::from_secs(100);
         archive
             .prune(time_of(cutoff) + keep, keep, Some(self.cluster), verifier)
+            .1
             .unwrap();
     }
 

@@ -242,17 +242,20 @@ impl Snapshots {
         }
 
         if applier.settings().service_version() > 0 {
-            // After a restore, only the metadata has the new cluster id until a leader completes
-            // it.
-            let cluster = if settings.cluster.is_complete() {
-                settings.cluster
-            } else {
-                applier.settings().cluster
-            };
-            let settings = Settings {
-                cluster,
-                ..settings.clone()
-            };
+            // Until a restored cluster's first settings, only the metadata has the new cluster id
+            // and the later revocations that a replay has added.
+            let mut settings = settings.clone();
+            let exact = applier.settings();
+            if !settings.cluster.is_complete() {
+                settings.cluster = exact.cluster;
+                if exact
+                    .revoked
+                    .iter()
+                    .all(|it| it.is_covered_by(&settings.revoked))
+                {
+                    settings.revoked.clone_from(&exact.revoked);
+                }
+            }
             site.compare("settings", &settings, applier.settings())?;
         }
 

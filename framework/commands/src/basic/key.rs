@@ -163,7 +163,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 RotationStep::Use => (
                     Rotation::Use,
                     "issue new files to clients, give Prometheus the new token from `hovercraft \
-                     key metrics`, and run `hovercraft key replace drop`",
+                     key metrics`, keep a copy of this file for the earlier backups, and run \
+                     `hovercraft key replace drop`",
                 ),
                 RotationStep::Drop => (
                     Rotation::Drop,

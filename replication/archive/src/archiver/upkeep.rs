@@ -132,8 +132,9 @@ impl Upkeep {
         if !self.situation.is_taking_base {
             pruner.remove_unusable(self.cluster());
         }
-        report.has_removed_base = pruner.has_removed_base();
-        pruner.finish()
+        let (deleted, result) = pruner.finish();
+        report.has_removed_base = !deleted.bases.is_empty();
+        result
     }
 
     fn check(&self, verifier: &dyn Verifier, report: &mut UpkeepReport) -> Result<(), Problem> {

@@ -4,6 +4,7 @@
 #[cfg(target_os = "linux")]
 mod lifetime;
 mod object_storage;
+mod revocations;
 pub(crate) mod site;
 
 use std::fs;
@@ -55,7 +56,6 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     let since = site.writes(ADA)[0]["time"].as_str().unwrap().to_owned();
     let mut incident = Incident {
         since,
-        revoked,
         ..Incident::default()
     };
     let found = parse_writes(&site.follow(&incident.block("Find the write", 0)));
@@ -592,11 +592,50 @@ fn expired_backups_are_deleted_although_the_new_one_fails() {
     let mut site = Site::start(Build::Kv, 1);
     let backups = [(); 2].map(|()| take_backup(&site));
     site.nodes.kill_all();
-    site.run(&["cluster", "backup", "archive", "--keep=1ms", "--timeout=1"])
-        .bad(1);
+    let failed = site.run(&["cluster", "backup", "archive", "--keep=1ms", "--timeout=1"]);
+    failed.bad(1);
+    let deleted = format!(
+        "deleted the backup {}",
+        backups[0]["file"].as_str().unwrap()
+    );
+    assert!(failed.stdout.contains(&deleted), "{failed:?}");
 
     let exists = |backup: Value| site.path(backup["file"].as_str().unwrap()).exists();
     assert_eq!(backups.map(exists), [false, true]);
+}
+
+#[test]
+fn keep_reports_its_period_and_what_it_deletes() {
+    let site = Site::start(Build::Kv, 1);
+    let files = [(); 2].map(|()| take_backup(&site)["file"].clone());
+    let keep = |period| site.run(&["cluster", "backup", "archive", "--json", "--keep", period]);
+
+    assert!(keep("3m").bad(2).contains("minutes or months"));
+    let kept = keep("2w");
+    assert!(kept.stderr.contains("keeping the last 14 days"), "{kept:?}");
+    assert_eq!(kept.json()["keep_s"], 1_209_600.0);
+    assert_eq!(kept.json()["deleted"], json!([]));
+    assert_eq!(keep("1ms").json()["deleted"][0], files[0]);
+}
+
+#[test]
+fn a_number_that_looks_like_a_time_is_refused() {
+    let site = Site::start(Build::Kv, 1);
+    take_backup(&site);
+    let log = |option, point| site.run(&["cluster", "log", "archive", option, point]);
+
+    for (number, time) in [
+        ("1800000000", "2027-01-15T08:00:00Z"),
+        ("20270105", "2027-01-05T00:00:00Z"),
+    ] {
+        let replayed = site.replay(number, "out", &[]);
+        for refused in [log("--since", number), log("--until", number), replayed] {
+            assert!(refused.bad(2).contains(time), "{refused:?}");
+        }
+    }
+    let beyond = log("--since", "999999");
+    assert_eq!(beyond.good(), "");
+    assert!(beyond.stderr.contains("ends at entry"), "{beyond:?}");
 }
 
 #[test]

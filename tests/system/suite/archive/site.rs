@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use hovercraft_config::keys::create_client;
 use hovercraft_config::{ClusterConfig, Durability};
+use r2p2::wire::ClientKey;
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{
@@ -258,15 +260,32 @@ impl Site {
         self.follow(&incident.block("1. Save the later writes", 0));
         self.follow_on_each_node(&incident.block("2. Restore every node", 0));
         self.follow_on_each_node(&incident.block("3. Start the nodes", 0));
-        self.follow(&incident.block("4. Revoke keys again", 0));
+        self.follow(&incident.block("4. Repeat later settings", 0));
         self.follow(&incident.block("5. Start the archiver", 0));
         parse_writes(&fs::read_to_string(self.path("lost.jsonl")).unwrap())
     }
 
-    /// Revokes a client's key, and returns the numbers of all revoked keys.
+    /// Issues a client's key, and returns the path of a configuration that uses it.
+    #[track_caller]
+    pub(super) fn issue(&self, name: &str) -> String {
+        let cluster = self.nodes.config.key_file.as_ref().unwrap();
+        let key = self.path(&format!("{name}.key"));
+        create_client(cluster, &key, name, ClientKey::WRITE, None).unwrap();
+        let config = ClusterConfig {
+            key_file: Some(key),
+            ..self.nodes.config.clone()
+        };
+        let path = self.work.path(&format!("{name}.toml"));
+        fs::write(&path, config.to_toml()).unwrap();
+        path
+    }
+
+    /// Issues a client's key and revokes it. Returns the numbers of all revoked keys.
     #[track_caller]
     pub(crate) fn revoke(&self, name: &str) -> Vec<u64> {
-        let revoked = self.nodes.cluster(&["revoke", name, "--json"]).json();
+        self.issue(name);
+        let file = format!("--file={name}.key");
+        let revoked = self.run(&["cluster", "revoke", &file, "--json"]).json();
         items(&revoked["revoked"])
             .iter()
             .map(|number| number.as_u64().unwrap())
@@ -318,8 +337,6 @@ pub(crate) struct Incident {
     /// A time before the bad write.
     pub(crate) since: String,
     pub(crate) bad_entry: u64,
-    /// The number of a key that was revoked after the bad write.
-    pub(crate) revoked: u64,
 }
 
 impl Incident {
@@ -332,10 +349,6 @@ impl Incident {
                 &format!("--until {}", self.bad_entry.saturating_sub(1)),
             )
             .replace("--since 8812", &format!("--since {}", self.bad_entry))
-            .replace(
-                "--number 3159282601090220207",
-                &format!("--number {}", self.revoked),
-            )
             .replace("2027-01-04T09:00:00Z", &self.since)
     }
 }

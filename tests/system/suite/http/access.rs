@@ -270,7 +270,9 @@ fn callers_keep_their_identity_through_a_key_rotation() {
     };
     assert_eq!([alice, owner].map(|token| pay(token).1), ["1", "2"]);
     let mut sessions = vec![open(alice), open(owner)];
-    cluster.cluster(&["revoke", "bob"]).good();
+    cluster
+        .cluster(&["revoke", "--file", &scratch.path("bob")])
+        .good();
 
     let any = "127.0.0.1:0".parse().unwrap();
     let options = cluster.config.client_options();
@@ -303,8 +305,8 @@ fn callers_keep_their_identity_through_a_key_rotation() {
     }
 
     until("the revocation is forgotten", || {
-        let listed = cluster.cluster(&["revoke", "carol", "--json"]).json();
-        listed["revoked"] == json!([client_key_of("carol")])
+        let listed = cluster.cluster(&["revoke", "alice", "--json"]).json();
+        listed["revoked"] == json!([client_key_of("alice")])
     });
 }
 

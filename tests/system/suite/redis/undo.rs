@@ -27,7 +27,6 @@ fn a_flushall_is_undone_as_the_runbook_says() {
 
     client.expect("FLUSHALL", "OK");
     client.expect("SET late write", "OK");
-    let revoked = site.revoke("mallory")[0];
     site.flush();
 
     let since = site.writes("greeting")[0]["time"]
@@ -36,7 +35,6 @@ fn a_flushall_is_undone_as_the_runbook_says() {
         .to_owned();
     let mut incident = Incident {
         since,
-        revoked,
         ..Incident::default()
     };
     let found = parse_writes(&site.follow(&incident.block("Redis", 0)));

@@ -1,11 +1,10 @@
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use hovercraft_archive::{Archive, ArchiveError, History, Replay, Target};
+use hovercraft_archive::{Archive, ArchiveError, History, Replay};
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::node::service_of_snapshot;
 use hovercraft_core::storage::StorageError;
@@ -134,39 +133,6 @@ impl ArchiveReader {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Point {
-    Entry(LogIndex),
-    Time(UnixTime),
-    End,
-}
-
-impl Point {
-    pub(super) fn target_in(self, history: &History) -> Target {
-        match self {
-            Self::Entry(index) => Target::Entry(index),
-            Self::Time(time) => Target::Time(time),
-            Self::End => Target::Entry(history.last()),
-        }
-    }
-}
-
-impl FromStr for Point {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "end" {
-            return Ok(Self::End);
-        }
-        // `date --rfc-3339` separates the date and the time with a space.
-        let point = text
-            .parse()
-            .map(Self::Entry)
-            .or_else(|_| text.replacen(' ', "T", 1).parse().map(Self::Time));
-        point.map_err(|_| "expected an entry number, a time such as 2027-01-15T08:00:00Z, or `end`")
-    }
-}
-
 /// Explains why a replay stopped short of its target, and how far it can get.
 pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
     let failure = Failure::new(error);
@@ -237,22 +203,4 @@ fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
     u64::from_str_radix(text, 16)
         .map(ClusterId)
         .map_err(|_| "expected a cluster id as listed by `hovercraft cluster log`")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_point_is_an_entry_a_time_or_the_end() {
-        assert_eq!("8811".parse(), Ok(Point::Entry(8811)));
-        assert_eq!(
-            "1970-01-01 01:00:02+01:00".parse(),
-            Ok(Point::Time(UnixTime::from_nanos(2_000_000_000)))
-        );
-        assert_eq!("end".parse(), Ok(Point::End));
-        for wrong in ["", "-1", "yesterday", "2027-01-15", "2027-01-15T08:00:00"] {
-            assert!(wrong.parse::<Point>().is_err(), "{wrong}");
-        }
-    }
 }

@@ -15,6 +15,7 @@ use r2p2_udp::wall_time;
 use serde_json::json;
 
 use super::contact::{ClusterConnection, Options, parse_node};
+use super::retention::{describe_deleted, describe_period, parse_period};
 use super::{archive, follow};
 use crate::backups::CurrentKeys;
 use crate::output::{Failure, say, tell};
@@ -58,8 +59,8 @@ pub(super) struct Args {
     /// Keep archiving log entries until Ctrl-C, with a new base backup about once a day.
     #[arg(long, conflicts_with_all = ["from", "resume", "json"])]
     follow: bool,
-    /// Delete files that are not needed to recover to a point within this period, such as 14d or
-    /// 12h. The newest usable backup is always kept.
+    /// Delete files that are not needed to recover to a point within this period, such as 14d, 12h
+    /// or 3months, and list them. The newest usable backup is always kept.
     #[arg(long, value_name = "DURATION", value_parser = parse_period)]
     keep: Option<Duration>,
     /// Serve metrics, /livez and /readyz over HTTP at this address, such as 0.0.0.0:7408.
@@ -67,13 +68,6 @@ pub(super) struct Args {
     metrics: Option<Address>,
     #[command(flatten)]
     options: Options,
-}
-
-fn parse_period(text: &str) -> Result<Duration, &'static str> {
-    let period = humantime::parse_duration(text)
-        .ok()
-        .filter(|period| !period.is_zero());
-    period.ok_or("expected a duration such as 14d or 12h")
 }
 
 /// Copies one node's snapshot into the directory, labels and signs it, and deletes expired backups.
@@ -84,7 +78,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = ClusterConnection::new(&args.options)?;
     let _lock = archive::lock(&args.directory)?;
 
+    let mut deleted = Vec::new();
     if let Some(keep) = args.keep {
+        report(args, format!("keeping the last {}", describe_period(keep)));
         // The new backup may need the space of the expired ones. If this fails, we still want the
         // backup, and the second attempt reports the error.
         let report = contact
@@ -92,12 +88,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .members(contact.timeout.min(CLUSTER_SEARCH_TIMEOUT));
         let serving = report.ok().filter(|report| report.leader.is_some());
         contact.operator.forget_cluster();
-        _ = prune(
-            &contact,
-            &args.directory,
-            keep,
-            serving.map(|report| report.cluster),
-        );
+        let cluster = serving.map(|report| report.cluster);
+        _ = prune(&contact, args, keep, cluster, &mut deleted);
     }
 
     let mut snapshot_store =
@@ -177,7 +169,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let prune_failure = |error: StorageError| {
             Failure::new(format!("cannot delete old backups: {}", error.detail()))
         };
-        prune(&contact, &args.directory, keep, Some(backup.cluster)).map_err(prune_failure)?;
+        prune(&contact, args, keep, Some(backup.cluster), &mut deleted).map_err(prune_failure)?;
     }
     warn_about_other_backups(&args.directory);
 
@@ -191,6 +183,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             "term": info.term,
             "bytes": info.len,
             "id": format!("{:016x}", info.id),
+            "keep_s": args.keep.map(|keep| keep.as_secs_f64()),
+            "deleted": deleted,
         }));
     } else {
         let directory = args.directory.display();
@@ -202,14 +196,31 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Deletes the expired files, and adds them to `all_deleted`.
 fn prune(
     contact: &ClusterConnection,
-    directory: &Path,
+    args: &Args,
     keep: Duration,
     cluster: Option<ClusterId>,
+    all_deleted: &mut Vec<PathBuf>,
 ) -> Result<(), StorageError> {
     let verifier = CurrentKeys(contact.config.key_source()).upkeep_verifier();
-    Archive::list(&files(), directory)?.prune(archive::now(), keep, cluster, &verifier)
+    let archive = Archive::list(&files(), &args.directory)?;
+    let (deleted, result) = archive.prune(archive::now(), keep, cluster, &verifier);
+    for line in describe_deleted(&deleted) {
+        report(args, line);
+    }
+    all_deleted.extend(deleted.bases.into_iter().chain(deleted.segments));
+    result
+}
+
+/// Prints `line` immediately, because the backup may still fail. With --json, it goes to stderr.
+fn report(args: &Args, line: String) {
+    if args.options.json {
+        tell(line)
+    } else {
+        say(line)
+    }
 }
 
 fn warn_about_other_backups(directory: &Path) {

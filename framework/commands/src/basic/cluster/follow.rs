@@ -18,6 +18,7 @@ use r2p2::Address;
 
 use super::archive;
 use super::contact::{ClusterConnection, Options};
+use super::retention::describe_period;
 use crate::backups::CurrentKeys;
 use crate::output::Failure;
 use crate::signals::StopSignals;
@@ -46,6 +47,10 @@ pub(super) fn run(
             "only the cluster's key file can sign an archive, so `cluster replay` will need \
              --trust"
         );
+    }
+
+    if let Some(keep) = keep {
+        tracing::info!("keeping the last {}", describe_period(keep));
     }
 
     let bases = BaseBackups {

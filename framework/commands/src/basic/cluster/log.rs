@@ -11,7 +11,8 @@ use hovercraft_core::service::Reply;
 use hovercraft_core::{ClusterId, LogIndex, Membership, Revocation, Settings, UnixTime};
 use serde_json::{Value, json};
 
-use super::archive::{ArchiveArgs, ArchiveReader, Point, range_table, replay_failure};
+use super::archive::{ArchiveArgs, ArchiveReader, range_table, replay_failure};
+use super::point::Point;
 use crate::any_app::AnyApp;
 use crate::audit::Auditor;
 use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
@@ -52,6 +53,12 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let archive = args.archive.list()?;
+    let histories = args.archive.select(&archive)?;
+    for (option, point) in [("--since", args.since), ("--until", args.until)] {
+        point.map_or(Ok(()), |point| point.check(option, histories))?;
+    }
+
     let is_reversed = match (args.since, args.until) {
         (Some(Point::Entry(since)), Some(Point::Entry(until))) => since > until,
         (Some(Point::Time(since)), Some(Point::Time(until))) => since > until,
@@ -61,8 +68,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("--since is after --until"));
     }
 
-    let archive = args.archive.list()?;
-    let histories = args.archive.select(&archive)?;
     if args.since.is_none() && args.until.is_none() && args.client_key.is_none() {
         return list_ranges(histories, args.json);
     }
@@ -146,7 +151,7 @@ fn print_history(
             oldest.first + 1
         ));
     }
-    if filter.ends_after(history.last()) {
+    if filter.reaches_past(history.last()) {
         tell(format_args!(
             "note: the archive of cluster {cluster} ends at entry {}",
             history.last()
@@ -254,9 +259,9 @@ impl Filter {
         self.has_start && *self.entries.start() < first && !self.entries.is_empty()
     }
 
-    /// Whether an explicit `--until` may follow entry `last`.
-    fn ends_after(&self, last: LogIndex) -> bool {
-        self.has_end && *self.entries.end() >= last
+    /// Whether `--since` or an explicit `--until` may follow entry `last`.
+    fn reaches_past(&self, last: LogIndex) -> bool {
+        *self.entries.start() > last || (self.has_end && *self.entries.end() >= last)
     }
 
     fn intersect(&self, entries: RangeInclusive<LogIndex>) -> RangeInclusive<LogIndex> {

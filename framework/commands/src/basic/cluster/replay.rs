@@ -1,19 +1,20 @@
 use std::fs;
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target, Unsigned};
+use hovercraft_core::log::settings::REVOKED_MAX;
 use hovercraft_core::{LogIndex, Revocation, UnixTime};
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::{data_in, files};
 use serde_json::json;
 
-use super::archive::{
-    self, ArchiveArgs, ArchiveReader, Point, format_entry, range_table, replay_failure,
-};
-use crate::output::{Failure, say, tell};
+use super::archive::{self, ArchiveArgs, ArchiveReader, format_entry, range_table, replay_failure};
+use super::point::Point;
+use crate::backups::revocations_since;
+use crate::output::{Failure, say};
 use crate::progress::ProgressBar;
 
 /// Turn any point in an archive into a backup.
@@ -21,6 +22,9 @@ use crate::progress::ProgressBar;
 /// Loads a base backup into the service, executes the archived entries that follow it, and checks
 /// the state against each hash that the nodes agreed on. The result is an ordinary backup, for use
 /// with `hovercraft call --backup` or `hovercraft cluster restore`.
+///
+/// Keys that were revoked after that point stay revoked in a cluster restored from the backup. The
+/// command lists them.
 ///
 /// The cluster does not have to be running, but use the same binary as the nodes. Replaying needs
 /// as much memory as a node, plus disk space in TMPDIR for any tables.
@@ -42,6 +46,10 @@ pub(super) struct Args {
     /// A new or empty directory for the backup.
     #[arg(long, value_name = "BACKUP")]
     out: PathBuf,
+    /// Leave out the later revocation of this key, so that it works again after a restore. Can be
+    /// repeated.
+    #[arg(long, value_name = "NUMBER")]
+    reinstate: Vec<u64>,
     /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
@@ -51,7 +59,7 @@ struct WrittenBackup {
     backup: Backup,
     time: Option<UnixTime>,
     verified: Option<LogIndex>,
-    revoked: Vec<Revocation>,
+    revoked_later: Vec<u64>,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -72,11 +80,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     };
 
+    args.until.check("--until", std::slice::from_ref(history))?;
     let target = args.until.target_in(history);
     let base = history
         .base_for(target)
         .map_err(|error| unreachable_target_failure(&error, history))?;
     let reader = args.archive.reader()?;
+
+    let revoked = revocations_since(&archive, history.cluster(), base.info.index, &reader.trust);
+    check_reinstated(&args.reinstate, &revoked)?;
 
     // With several backups in the directory, a restore might pick a different one.
     let existing = data_in(&args.out).map_err(|error| Failure::usage(error.detail()))?;
@@ -91,7 +103,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let base = history.base_or_fallback(base, &reader.trust);
     let result = reader.with_base(base, |_, replay| {
-        replay_and_save(replay, history, target, &reader, &args.out)
+        replay_and_save(replay, history, target, revoked, &reader, args)
     });
     if result.is_err() {
         _ = Staging::discard(&files(), &args.out);
@@ -99,31 +111,33 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             _ = fs::remove_dir(&args.out);
         }
     }
-    let written = result?;
-
-    // A restore would reinstate the keys that were revoked after the target, so list them.
-    let revoked = history.revoked_keys(&reader.trust).unwrap_or_else(|error| {
-        tell(format_args!(
-            "warning: cannot determine which keys were revoked later: {error}"
-        ));
-        Vec::new()
-    });
-    let revoked_later: Vec<_> = revoked
-        .iter()
-        .filter(|revocation| !revocation.is_covered_by(&written.revoked))
-        .map(Revocation::key)
-        .collect();
-    print_result(args, &written, &revoked_later);
+    print_result(args, &result?);
     Ok(ExitCode::SUCCESS)
 }
 
-/// Replays `history` up to `target`, and saves the resulting state as a backup in `out`.
+fn check_reinstated(reinstated: &[u64], later: &[Revocation]) -> Result<(), Failure> {
+    let is_listed = |key: &&u64| later.iter().any(|revocation| revocation.key() == **key);
+    match reinstated.iter().find(|key| !is_listed(key)) {
+        None => Ok(()),
+        Some(key) => Err(Failure::usage(format!(
+            "the archive has no revocation of key {key} after that point, so nothing was written"
+        ))
+        .todo(
+            "Without --reinstate, the command lists the later revocations. To undo an earlier one, \
+             run `hovercraft cluster revoke --undo` after the restore.",
+        )),
+    }
+}
+
+/// Replays `history` up to `target`, and saves the resulting state as a backup that also has the
+/// revocations in `revoked`.
 fn replay_and_save(
     mut replay: Replay,
     history: &History,
     target: Target,
+    mut revoked: Vec<Revocation>,
     reader: &ArchiveReader,
-    out: &Path,
+    args: &Args,
 ) -> Result<WrittenBackup, Failure> {
     // These bounds only scale the progress bar, so the segments needn't be verified.
     let first = replay.index();
@@ -143,20 +157,31 @@ fn replay_and_save(
     drop(progress);
     replayed.map_err(|error| replay_failure(&error, &replay))?;
 
+    revoked.retain(|revocation| !revocation.is_covered_by(&replay.applier().settings().revoked));
+    check_reinstated(&args.reinstate, &revoked)?;
+    revoked.retain(|revocation| !args.reinstate.contains(&revocation.key()));
+    let revoked_later: Vec<_> = revoked.iter().map(Revocation::key).collect();
+    let settings = replay.settings_with(&revoked).map_err(|_| {
+        Failure::new(format!(
+            "more than {REVOKED_MAX} keys would be revoked, so nothing was written"
+        ))
+        .means(format!("These were revoked later: {revoked_later:?}"))
+        .todo("Leave out some that have expired with --reinstate.")
+    })?;
+
     let save = || {
-        let mut staging = Staging::open(&files(), out)?;
-        let info = replay.save(staging.store())?;
+        let mut staging = Staging::open(&files(), &args.out)?;
+        let info = replay.save(staging.store(), settings)?;
         staging.publish(&info, archive::now(), &reader.signer)
     };
     let backup =
         save().map_err(|error| Failure::new(format!("cannot write the backup: {error}")))?;
 
-    let revoked = replay.applier().settings().revoked.clone();
     Ok(WrittenBackup {
         backup,
         time: replay.time(),
         verified: replay.verified(),
-        revoked,
+        revoked_later,
     })
 }
 
@@ -177,12 +202,12 @@ fn unreachable_target_failure(error: &ArchiveError, history: &History) -> Failur
     }
 }
 
-fn print_result(args: &Args, written: &WrittenBackup, revoked_later: &[u64]) {
+fn print_result(args: &Args, written: &WrittenBackup) {
     let WrittenBackup {
         backup,
         time,
         verified,
-        ..
+        revoked_later,
     } = written;
     let index = backup.info.index;
     if args.json {
@@ -194,6 +219,7 @@ fn print_result(args: &Args, written: &WrittenBackup, revoked_later: &[u64]) {
             "time": time,
             "verified": verified,
             "revoked_later": revoked_later,
+            "reinstated": args.reinstate,
         }));
         return;
     }
@@ -211,8 +237,12 @@ fn print_result(args: &Args, written: &WrittenBackup, revoked_later: &[u64]) {
     }
     for key in revoked_later {
         say(format_args!(
-            "key {key} was revoked later; after a restore, run `hovercraft cluster revoke \
-             --number {key}` again"
+            "key {key} was revoked later, and stays revoked after a restore"
+        ));
+    }
+    for key in &args.reinstate {
+        say(format_args!(
+            "key {key} was revoked later, but works again after a restore"
         ));
     }
 }

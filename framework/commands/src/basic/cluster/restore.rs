@@ -1,14 +1,15 @@
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_archive::Archive;
 use hovercraft_config::keys::KeySource;
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_control::node::{self, RestoreNodeError, StoredState};
 use hovercraft_core::applier::read_clock;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::node::SnapshotMeta;
-use hovercraft_core::{NodeId, UnixTime};
+use hovercraft_core::{NodeId, Revocation, UnixTime};
 use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
@@ -17,9 +18,11 @@ use serde_json::json;
 
 use super::contact::parse_node;
 use crate::any_app::AnyApp;
-use crate::backups::{describe, format_utc, mention_later_entries, verify};
+use crate::backups::{
+    Trust, describe, format_utc, mention_later_entries, revocations_since, verify,
+};
 use crate::catalog::{Catalog, catalog};
-use crate::output::{Failure, say};
+use crate::output::{Failure, say, tell};
 
 /// Create a new cluster's data directories from a backup.
 ///
@@ -32,6 +35,10 @@ use crate::output::{Failure, say};
 /// different clusters, and a cluster counts as different after a restore, a recovery or an empty
 /// start. Before writing anything, it test-loads the backup into the service, which needs as much
 /// memory as a node.
+///
+/// If newer files in the backup's directory revoke further keys, the command fails rather than let
+/// them back in. `hovercraft cluster replay` writes a backup that has the same state and keeps them
+/// out.
 ///
 /// The new cluster advances log time by the time that has passed since the backup, so values and
 /// timers expire as if it had kept running. Check the nodes' clocks before you start them.
@@ -94,13 +101,26 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Some(path) => KeySource::File(path.clone()),
         None => config.key_source(),
     };
-    if !args.trust {
-        verify(&key_source, &args.backup)?;
-    }
+    let trust = if args.trust {
+        Trust::Everything
+    } else {
+        verify(key_source, &args.backup)?
+    };
 
     let all_backups = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
     let backup = choose_backup(&all_backups, args.latest)?;
     mention_later_entries(&args.backup, backup);
+    let revoked = revocations_in(backup)?;
+    if let Err(failure) = check_later_revocations(backup, &revoked, &trust) {
+        // A binary without the service can't replay, so the operator has no other way.
+        if !args.unchecked {
+            return Err(failure);
+        }
+        tell(format_args!(
+            "warning: {}. Repeat these revocations with `hovercraft cluster revoke --number`",
+            failure.what()
+        ));
+    }
 
     let nodes: Vec<NodeId> = match args.id {
         Some(id) => vec![id],
@@ -142,6 +162,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             "written": backup.written_us().map(format_utc),
             "service": service,
             "expected_time_step_s": step_s,
+            "revoked": Vec::from_iter(revoked.iter().map(Revocation::key)),
         }));
     } else {
         let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
@@ -150,6 +171,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             nodes.join(", ")
         ));
         say(format_args!("used {}", describe(backup)));
+        if !revoked.is_empty() {
+            say(format_args!(
+                "these keys stay revoked: {}",
+                numbers(&revoked)
+            ));
+        }
         if let Some(seconds) = step_s {
             say(format_args!(
                 "log time will advance by about {} if the nodes start now and their clocks match \
@@ -159,6 +186,56 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the revocations that the restored cluster starts with. Metadata that can't be parsed is
+/// left for the restore to report.
+fn revocations_in(backup: &Backup) -> Result<Vec<Revocation>, Failure> {
+    let opened = backup
+        .read(&files())
+        .map_err(|error| Failure::new(RestoreNodeError::from(error)))?;
+    let meta = SnapshotMeta::parse(&opened.meta);
+    Ok(meta.map(|meta| meta.settings.revoked).unwrap_or_default())
+}
+
+/// Fails if the files next to `backup` revoke keys beyond those in `revoked`.
+///
+/// We can't add those here, because each machine restores on its own, and their copies of the
+/// directory may differ.
+fn check_later_revocations(
+    backup: &Backup,
+    revoked: &[Revocation],
+    trust: &Trust,
+) -> Result<(), Failure> {
+    let parent = backup.path.parent().filter(|it| *it != Path::new(""));
+    let directory = parent.unwrap_or(Path::new("."));
+    let Ok(archive) = Archive::list(&files(), directory) else {
+        // The operator may have access to just this file.
+        return Ok(());
+    };
+    let index = backup.info.index;
+    let mut later = revocations_since(&archive, backup.cluster, index.saturating_add(1), trust);
+    later.retain(|revocation| !revocation.is_covered_by(revoked));
+    if later.is_empty() {
+        return Ok(());
+    }
+
+    Err(Failure::new(format!(
+        "this backup lets keys back in that were revoked after it: {}",
+        numbers(&later)
+    ))
+    .means("Nothing was restored.")
+    .todo(format!(
+        "Restore the result of `hovercraft cluster replay {} --cluster {} --until {index} --out \
+         NEW_DIRECTORY` instead. It has the same state, and keeps these keys out.",
+        directory.display(),
+        backup.cluster
+    )))
+}
+
+fn numbers(revoked: &[Revocation]) -> String {
+    let numbers: Vec<_> = revoked.iter().map(|it| it.key().to_string()).collect();
+    numbers.join(", ")
 }
 
 /// Estimates the step in log time that the first leader will make, if the backup has a clock.

@@ -1,10 +1,11 @@
 //! Runs `cluster replay` on an archive and checks the resulting backup.
 
-use std::mem::take;
+use std::mem::{replace, take};
 use std::path::Path;
 
 use hovercraft_archive::{
-    ArchiveError, Executed, History, Observer, Range, Replay, Staging, TableFiles, Target, Unsigned,
+    Archive, ArchiveError, Executed, History, Observer, Range, Replay, Staging, TableFiles, Target,
+    Unsigned,
 };
 use hovercraft_core::file_system::Files;
 use hovercraft_core::log::entry::EntryKind;
@@ -17,7 +18,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::report_failure;
+use super::{DIRECTORY, report_failure};
 use crate::World;
 use crate::engine::{ReadFault, table_files};
 use crate::world::Program;
@@ -100,13 +101,29 @@ pub(super) fn replay(
     let mut reads = Reads::default();
     replay.run(history, target, &Unsigned, &mut reads)?;
     let mut staging = Staging::open(&scratch, Path::new("/out"))?;
-    let info = replay.save(staging.store())?;
+    let later = Archive::list(files, Path::new(DIRECTORY))?
+        .revocations_since(history.cluster(), replay.index(), &Unsigned)
+        .revoked;
+    let settings = replay.settings_with(&later).expect("few keys are revoked");
+    let info = replay.save(staging.store(), settings)?;
     let backup = staging.publish(&info, world.true_time_of_day(), &Unsigned)?;
 
     let opened = backup.read(&scratch)?;
-    let meta = SnapshotMeta::parse(&opened.meta)
+    let mut meta = SnapshotMeta::parse(&opened.meta)
         .ok_or_else(|| ArchiveError::Format(backup.path.clone()))?;
     let mut applier = load(program, &scratch, &backup, None)?.into_applier();
+
+    // The metadata adds the later revocations, but the state has only those up to the target.
+    let exact = applier.settings().revoked.clone();
+    let stored = replace(&mut meta.settings.revoked, exact.clone());
+    if !exact
+        .iter()
+        .chain(&later)
+        .all(|it| it.is_covered_by(&stored))
+    {
+        let what = format!("a replay stored {stored:?} instead of {exact:?} and {later:?}");
+        report_failure(world, what);
+    }
     if let Err(violation) =
         world
             .checkers()

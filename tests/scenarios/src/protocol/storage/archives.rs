@@ -11,11 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_admin::operator::{BackupError, OperatorError};
-use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, Range, Target, Unsigned};
+use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, Range, Target};
 use hovercraft_core::admin::{AdminCommand, RefusalReason};
 use hovercraft_core::applier::read_clock;
 use hovercraft_core::file_system::Access;
-use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, Opened};
 use hovercraft_core::{
     Class, ClusterId, Context, LogIndex, Node, NodeId, Reply, Revocation, StateMachine,
@@ -484,8 +483,8 @@ fn an_upgrade_is_followed_by_a_base_and_can_be_replayed_across() {
 }
 
 #[test]
-fn the_archive_names_a_key_that_was_revoked_after_the_target() {
-    let mut c = Cluster::archived(|_| {});
+fn a_key_that_was_revoked_after_the_target_stays_revoked_after_a_restore() {
+    let mut c = Cluster::archived(durable);
     let before = c.write(1);
 
     let mut terminal = Terminal::new(Purpose::Members);
@@ -499,24 +498,37 @@ fn the_archive_names_a_key_that_was_revoked_after_the_target() {
         terminal.poll(&mut c.s).map(Result::unwrap).is_some()
     });
 
-    let after = c.write(1);
+    c.write(1);
     c.catch_up();
 
-    let mut revoked_at = |index| {
-        SnapshotMeta::parse(&c.replay(Target::Entry(index)).unwrap().meta)
-            .unwrap()
-            .settings
-            .revoked
-    };
-    let revocation = Revocation::new(7, KeyEpochs::ALL);
-    assert_eq!(
-        [revoked_at(before), revoked_at(after)],
-        [vec![], vec![revocation]]
-    );
-    assert_eq!(
-        c.list().histories()[0].revoked_keys(&Unsigned).unwrap(),
-        [revocation]
-    );
+    let lost = c.id();
+    let backups = [1, 2, 3].map(|id| (id, c.replay(Target::Entry(before)).unwrap()));
+    for id in c.s.all() {
+        c.s.node_mut(id).kill();
+    }
+    c.pass(10 * MS);
+    c.s.cluster_mut().begin_restore(lost, before);
+    for (id, backup) in backups {
+        c.s.disk_mut(id).discard_data();
+        assert!(matches!(
+            c.s.disk_mut(id).restore(&[1, 2, 3], backup, false),
+            Restoration::Complete(..)
+        ));
+        c.s.node_mut(id).start();
+    }
+
+    c.client = 1;
+    assert_eq!(c.call(Get(1)), 1);
+    let revoked = [Revocation::new(7, KeyEpochs::ALL)];
+    let log = c.node(c.s.leader().unwrap()).consensus().log();
+    assert_ne!(log.settings().cluster, lost);
+    for index in before..=log.last() {
+        assert_eq!(log.settings_at(index).revoked, revoked, "entry {index}");
+    }
+
+    // The new cluster's archive replays, so its state has adopted the revocation.
+    c.catch_up();
+    c.replay_every_entry();
 }
 
 #[test]
