@@ -4,8 +4,9 @@ use std::hash::{BuildHasher, RandomState};
 
 /// Returns a random number that is unlikely to collide with another process's.
 pub fn random_u64() -> u64 {
-    // Every `RandomState` has a different key, seeded by the OS.
-    RandomState::new().hash_one(std::process::id())
+    // Every `RandomState` has a different key, seeded by the OS. Forked children inherit the
+    // sequence of keys, though, and two of them can have the same pid.
+    RandomState::new().hash_one((std::process::id(), crate::machine::monotonic_nanos()))
 }
 
 /// Returns 32 unpredictable random bytes.

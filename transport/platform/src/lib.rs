@@ -19,6 +19,7 @@ pub mod capabilities;
 pub mod child;
 pub mod entropy;
 pub mod file;
+pub mod fork;
 #[cfg(target_os = "linux")]
 mod linux;
 pub mod machine;

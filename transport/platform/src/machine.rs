@@ -9,9 +9,7 @@ use std::time::Duration;
 ///
 /// Unlike [`std::time::Instant`], this includes time spent suspended.
 pub fn uptime() -> Duration {
-    prefer_linux!(machine::uptime());
-    // On macOS this clock keeps running during suspend.
-    crate::read_clock(libc::CLOCK_MONOTONIC)
+    Duration::from_nanos(uptime_nanos())
 }
 
 /// Returns the id that the kernel chose when it booted, or `None` if the system doesn't report one.
@@ -39,6 +37,16 @@ pub fn monotonic_nanos() -> u64 {
     #[cfg(target_os = "macos")]
     return crate::read_nanos(libc::CLOCK_UPTIME_RAW) as u64;
     #[cfg(not(target_os = "macos"))]
+    return crate::read_nanos(libc::CLOCK_MONOTONIC) as u64;
+}
+
+/// Like [`monotonic_nanos`], but includes time spent suspended.
+#[inline]
+pub fn uptime_nanos() -> u64 {
+    #[cfg(target_os = "linux")]
+    return crate::read_nanos(libc::CLOCK_BOOTTIME) as u64;
+    // On macOS this clock keeps running during suspend.
+    #[cfg(not(target_os = "linux"))]
     return crate::read_nanos(libc::CLOCK_MONOTONIC) as u64;
 }
 

@@ -1,10 +1,5 @@
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-pub(crate) fn uptime() -> Duration {
-    crate::read_clock(libc::CLOCK_BOOTTIME)
-}
 
 pub(crate) fn kernel_boot_id() -> Option<String> {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()

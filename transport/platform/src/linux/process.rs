@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -34,6 +35,28 @@ pub(crate) fn current_exe_command() -> Command {
 pub(crate) fn adopt_orphans() -> io::Result<()> {
     // SAFETY: the call only changes an attribute of this process.
     check(unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) })
+}
+
+/// Allocates a word that is 0, and that the kernel resets in every forked child. Needs Linux 4.14.
+pub(crate) fn word_wiped_on_fork() -> Option<&'static AtomicU64> {
+    let len = size_of::<AtomicU64>();
+    let access = libc::PROT_READ | libc::PROT_WRITE;
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+    // SAFETY: the mapping is new, zeroed and page-aligned, and is never unmapped once we refer to
+    // it. The kernel rounds `len` up to a page.
+    unsafe {
+        let page = libc::mmap(std::ptr::null_mut(), len, access, flags, -1, 0);
+        if page == libc::MAP_FAILED {
+            return None;
+        }
+        // Some emulators accept any advice and ignore it, so check that invalid advice fails.
+        if libc::madvise(page, len, -1) == 0 || libc::madvise(page, len, libc::MADV_WIPEONFORK) != 0
+        {
+            libc::munmap(page, len);
+            return None;
+        }
+        Some(AtomicU64::from_ptr(page.cast()))
+    }
 }
 
 /// Maps each pid to its children.
