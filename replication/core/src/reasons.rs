@@ -63,8 +63,8 @@ pub enum CallErrorKind {
     /// No reply arrived in time, or a local read didn't reach its position. May have been executed
     /// if it was sent.
     Timeout,
-    /// The call was cancelled, or the client's socket or runtime failed. May have been executed if
-    /// it was sent.
+    /// The call was cancelled, or the client's socket failed, or the operation was inherited through
+    /// `fork`. May have been executed if it was sent.
     Cancelled,
     /// The client's session expired; the next call opens a new one. May have been executed.
     SessionExpired,
@@ -101,6 +101,9 @@ pub enum CallErrorKind {
     ReplyLost,
     /// This client cannot decode the reply. Executed.
     InvalidReply,
+    /// This client can't make calls, because its async runtime has shut down, or because it was
+    /// inherited through `fork` and cannot reconnect. May have been executed if it was sent.
+    ClientStopped,
 }
 
 impl CallErrorKind {

@@ -5,6 +5,8 @@
 //!
 //! Import it from `hovercraft::client`, with the `tokio` feature.
 
+mod watchdog;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -20,7 +22,7 @@ use hovercraft_config::ClientOptions;
 use hovercraft_core::Position;
 use hovercraft_core::service::{Interface, Service};
 use hovercraft_runtime::client::{
-    CallError, CallErrorKind, ConnectError, Connection, Executed, LastError, decode_event,
+    CallError, CallErrorKind, ConnectError, Connection, Executed, LastError, Origin, decode_event,
     decode_reply, encode_idempotent,
 };
 use r2p2::Instant;
@@ -28,14 +30,18 @@ use r2p2::client::{Class, Completion, Notification, Ticket};
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
+
+use self::watchdog::Watchdog;
 
 /// Buffer limit per subscription, beyond which events are only counted as missed. It's large
 /// because one retransmitted message can release the client's whole inbox at once.
 const QUEUE_BYTES_MAX: usize = 2 * INBOX_BYTES;
 
-const RUNTIME_ENDED: &str = "the tokio runtime of the client has shut down";
+const RUNTIME_ENDED: &str = "the tokio runtime of the client has shut down; connect a new client";
+const FORKED: &str = "the client belongs to the parent process; connect a new one after a fork";
 
 type CallResult = Result<Bytes, CallError>;
 
@@ -74,7 +80,12 @@ type CallResult = Result<Bytes, CallError>;
 ///
 /// # Runtime
 /// The client needs a tokio runtime with I/O and time enabled. When that runtime shuts down, all
-/// calls fail with [`CallErrorKind::Cancelled`].
+/// calls fail with [`CallErrorKind::ClientStopped`], and subscriptions end. The same happens in a
+/// forked child, which must create its own runtime and client.
+///
+/// You can await calls anywhere. If the client's runtime doesn't run its tasks meanwhile, like a
+/// current-thread runtime outside `block_on`, a background thread does the I/O instead. Calls then
+/// still end within their timeout, but take tens of milliseconds.
 ///
 /// ```no_run
 /// use hovercraft::ClusterConfig;
@@ -142,7 +153,8 @@ impl<S: Interface> AsyncClient<S> {
     /// Returns the log position of the latest reply to any clone, or the default if there is none
     /// yet. See [`Client::position`](hovercraft_runtime::client::Client::position).
     pub fn position(&self) -> Position {
-        self.driver.shared.state().connection.core().position()
+        let state = self.driver.shared.state();
+        state.map_or_else(Position::default, |it| it.connection.core().position())
     }
 
     /// Returns a stream of the events that the service sends to this client.
@@ -155,13 +167,16 @@ impl<S: Interface> AsyncClient<S> {
     /// only waiting for events, and reports [`Notification::ContactLost`] if it can't. Otherwise
     /// the cluster ends the session after a period without operations.
     pub fn subscribe(&self) -> Subscription<S> {
-        let mut state = self.driver.shared.state();
-        state.last_subscription_id += 1;
-        let id = state.last_subscription_id;
-        state.queues.insert(id, EventQueue::default());
+        // Without a queue, the subscription has already ended.
+        let mut id = 0;
+        if let Ok(mut state) = self.driver.shared.running() {
+            state.last_subscription_id += 1;
+            id = state.last_subscription_id;
+            state.queues.insert(id, EventQueue::default());
 
-        // Let the driver deliver any earlier events.
-        self.driver.shared.wake_driver.notify_one();
+            // Let the driver deliver any earlier events.
+            self.driver.shared.wake_driver.notify_one();
+        }
         Subscription {
             driver: Arc::clone(&self.driver),
             id,
@@ -196,21 +211,19 @@ impl<S: Interface> AsyncClient<S> {
         let driver = Arc::clone(&self.driver);
         async move {
             let (caller, confirmation) = oneshot::channel();
-            let timeout = {
-                let mut state = driver.shared.state();
+            let started = driver.shared.start(|state| {
                 let requested_at = state.connection.begin_renewal();
+                let timeout = state.connection.core().core().config().timeout;
                 state
                     .pending_renewals
                     .retain(|renewal| !renewal.caller.is_closed());
                 state.pending_renewals.push(Renewal {
                     requested_at,
+                    deadline: requested_at + timeout,
                     caller,
                 });
-                state.connection.core().core().config().timeout
-            };
-
-            driver.shared.wake_driver.notify_one();
-            tokio::time::timeout(timeout, confirmation).await == Ok(Ok(()))
+            });
+            started.is_ok() && driver.shared.answer(confirmation).await.is_some()
         }
     }
 
@@ -219,17 +232,13 @@ impl<S: Interface> AsyncClient<S> {
         let driver = Arc::clone(&self.driver);
         async move {
             let (caller, confirmation) = oneshot::channel();
-            {
-                let mut state = driver.shared.state();
-                if state.has_ended {
-                    return;
-                }
+            let started = driver.shared.start(|state| {
                 begin(&mut state.connection);
                 state.pending_closes.push(caller);
+            });
+            if started.is_ok() {
+                driver.shared.answer(confirmation).await;
             }
-
-            driver.shared.wake_driver.notify_one();
-            _ = confirmation.await;
         }
     }
 
@@ -237,7 +246,8 @@ impl<S: Interface> AsyncClient<S> {
     ///
     /// Call this after [`Notification::ContactLost`]. A [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
-        self.driver.shared.state().connection.last_error()
+        let state = self.driver.shared.state();
+        state.map_or(LastError::NoReply, |it| it.connection.last_error())
     }
 
     fn run(
@@ -305,7 +315,8 @@ pub struct Subscription<S = Bytes> {
 }
 
 impl<S: Interface> Subscription<S> {
-    /// Returns the next event, or `None` once the client's runtime has shut down.
+    /// Returns the next event, or `None` once the client has
+    /// [stopped](CallErrorKind::ClientStopped).
     ///
     /// This method is cancel safe: dropping the future doesn't lose an event.
     pub async fn next(&mut self) -> Option<Notification<S::Event>> {
@@ -317,12 +328,20 @@ impl<S: Interface> Stream for Subscription<S> {
     type Item = Notification<S::Event>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut state = self.driver.shared.state();
+        let shared = &self.driver.shared;
+        let Ok(mut state) = shared.running() else {
+            return Poll::Ready(None);
+        };
         let Some(queue) = state.queues.get_mut(&self.id) else {
             return Poll::Ready(None);
         };
         let Some(event) = queue.pop() else {
             queue.waker = Some(context.waker().clone());
+            queue.is_awaited_elsewhere =
+                !Handle::try_current().is_ok_and(|runtime| runtime.id() == self.driver.runtime);
+            if queue.is_awaited_elsewhere {
+                shared.watch(&mut state);
+            }
             return Poll::Pending;
         };
 
@@ -333,7 +352,9 @@ impl<S: Interface> Stream for Subscription<S> {
 
 impl<S> Drop for Subscription<S> {
     fn drop(&mut self) {
-        self.driver.shared.state().queues.remove(&self.id);
+        if let Ok(mut state) = self.driver.shared.running() {
+            state.queues.remove(&self.id);
+        }
     }
 }
 
@@ -347,6 +368,9 @@ struct EventQueue {
     /// Set if the most recent event is [`Notification::ContactLost`].
     silence: Option<Duration>,
     waker: Option<Waker>,
+    /// Whether the subscriber last waited outside the client's runtime. One that waits inside needs
+    /// no watchdog, which would keep the session of a hung application alive.
+    is_awaited_elsewhere: bool,
 }
 
 impl EventQueue {
@@ -408,12 +432,15 @@ impl EventQueue {
 struct Driver {
     shared: Arc<Shared>,
     task: AbortHandle,
+    runtime: runtime::Id,
 }
 
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
     wake_driver: Notify,
+    watchdog: Watchdog,
+    origin: Origin,
 }
 
 #[derive(Debug)]
@@ -426,11 +453,17 @@ struct State {
     last_subscription_id: u64,
     /// The driver task has ended, along with its runtime.
     has_ended: bool,
+    is_watched: bool,
+    /// The driver task hasn't run since the watchdog last checked.
+    is_driver_quiet: bool,
+    /// Nor has it run since the watchdog woke it.
+    is_driver_stalled: bool,
 }
 
 #[derive(Debug)]
 struct Renewal {
     requested_at: Instant,
+    deadline: Instant,
     caller: oneshot::Sender<()>,
 }
 
@@ -453,66 +486,184 @@ impl Driver {
             queues: BTreeMap::new(),
             last_subscription_id: 0,
             has_ended: false,
+            is_watched: false,
+            is_driver_quiet: false,
+            is_driver_stalled: false,
         };
 
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             wake_driver: Notify::new(),
+            watchdog: Watchdog::get().map_err(ConnectError::watchdog)?,
+            origin: Origin::here(),
         });
-        let task = tokio::spawn(drive(ShutdownGuard(Arc::clone(&shared)), socket)).abort_handle();
-        Ok(Self { shared, task })
+        let task = DriverTask {
+            shared: Arc::clone(&shared),
+            socket: Some(socket),
+        };
+        Ok(Self {
+            shared,
+            task: tokio::spawn(task.run()).abort_handle(),
+            runtime: Handle::current().id(),
+        })
     }
 
     /// Submits the operation and awaits its result.
     async fn run(&self, class: Class, request: Bytes) -> CallResult {
-        let mut operation = Operation::submit(&self.shared, class, request)?;
-        let answer = (&mut operation.answer).await;
+        let (caller, answer) = oneshot::channel();
+        let mut operation = Operation::submit(&self.shared, class, request, caller)?;
+        let answer = self.shared.answer(answer).await;
         operation.is_complete = true;
-
-        // The sender is dropped when the driver task ends.
-        answer.unwrap_or_else(|_| {
-            Err(CallError::new(
-                CallErrorKind::Cancelled,
-                Executed::Maybe,
-                RUNTIME_ENDED,
-            ))
-        })
+        answer.unwrap_or_else(|| Err(self.shared.stopped(Executed::Maybe)))
     }
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.task.abort();
+        // Waking the task would signal the parent's runtime.
+        if !self.shared.origin.is_inherited() {
+            self.task.abort();
+        }
     }
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns `None` in a forked child if the state is locked, because the thread that locked it
+    /// may not exist there.
+    fn state(&self) -> Option<MutexGuard<'_, State>> {
+        if self.origin.is_inherited() {
+            self.state.try_lock().ok()
+        } else {
+            Some(self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        }
+    }
+
+    /// Returns the state, unless the client has stopped.
+    ///
+    /// The connection would reconnect in a forked child, but tokio doesn't support forks, so there
+    /// would be no task to drive it.
+    fn running(&self) -> Result<MutexGuard<'_, State>, CallError> {
+        self.state()
+            .filter(|state| !state.has_ended && !self.origin.is_inherited())
+            .ok_or_else(|| self.stopped(Executed::No))
+    }
+
+    #[cold]
+    fn stopped(&self, executed: Executed) -> CallError {
+        let reason = if self.origin.is_inherited() {
+            FORKED
+        } else {
+            RUNTIME_ENDED
+        };
+        CallError::new(CallErrorKind::ClientStopped, executed, reason)
+    }
+
+    /// Calls `add_work`, and ensures that the driver or the watchdog does that work.
+    fn start<T>(self: &Arc<Self>, add_work: impl FnOnce(&mut State) -> T) -> Result<T, CallError> {
+        let mut state = self.running()?;
+        let added = add_work(&mut state);
+        self.watch(&mut state);
+        drop(state);
+        self.wake_driver.notify_one();
+        Ok(added)
+    }
+
+    /// Awaits the driver's answer. Returns `None` if it gives none, or if the process has forked.
+    async fn answer<T>(&self, mut answer: oneshot::Receiver<T>) -> Option<T> {
+        poll_fn(|context| match Pin::new(&mut answer).poll(context) {
+            Poll::Pending if self.origin.is_inherited() => Poll::Ready(None),
+            poll => poll.map(Result::ok),
+        })
+        .await
+    }
+
+    fn watch(self: &Arc<Self>, state: &mut State) {
+        if !std::mem::replace(&mut state.is_watched, true) {
+            self.watchdog.watch(Arc::downgrade(self));
+        }
+    }
+
+    /// Runs a turn if callers are waiting for a driver task that doesn't run. Returns whether the
+    /// watchdog must call again.
+    fn stand_in_for_driver(&self) -> bool {
+        let Ok(mut state) = self.running() else {
+            return false;
+        };
+
+        // Go on for one more check, so that a busy client isn't registered for each call.
+        let was_quiet = std::mem::replace(&mut state.is_driver_quiet, true);
+        if was_quiet && !state.has_waiting_callers() {
+            state.is_watched = false;
+        } else if was_quiet {
+            if std::mem::replace(&mut state.is_driver_stalled, true) {
+                state.turn();
+            }
+            // The driver may just have nothing to do. If it does run again, it also needs to know
+            // that our turn has moved its timer.
+            self.wake_driver.notify_one();
+        }
+        state.is_watched
     }
 }
 
-/// The driver task, which runs a turn whenever a caller, the socket or a timer needs one.
-async fn drive(shared: ShutdownGuard, socket: AsyncFd<OwnedFd>) {
-    loop {
-        let (callers, timeout) = {
-            let mut state = shared.0.state();
-            (state.pending_calls.len(), state.turn())
-        };
-        tokio::select! {
-            () = shared.0.wake_driver.notified() => {
-                // A multi-threaded runtime runs a woken task next, so we would send each call
-                // before the next caller has run. A single caller has no one to wait for.
-                if callers > 1 {
-                    requeue().await;
+/// The driver task. Dropping it fails all operations, so that no caller waits forever.
+struct DriverTask {
+    shared: Arc<Shared>,
+    /// Only `None` while dropping.
+    socket: Option<AsyncFd<OwnedFd>>,
+}
+
+impl DriverTask {
+    /// Runs a turn whenever a caller, the socket or a timer needs one.
+    async fn run(self) {
+        let Some(socket) = &self.socket else { return };
+        loop {
+            let (callers, timeout) = {
+                let Ok(mut state) = self.shared.running() else {
+                    return;
+                };
+                state.is_driver_quiet = false;
+                state.is_driver_stalled = false;
+                (state.pending_calls.len(), state.turn())
+            };
+            tokio::select! {
+                () = self.shared.wake_driver.notified() => {
+                    // A multi-threaded runtime runs a woken task next, so we would send each call
+                    // before the next caller has run. A single caller has no one to wait for.
+                    if callers > 1 {
+                        requeue().await;
+                    }
                 }
+                ready = socket.readable() => match ready {
+                    // The next turn drains the socket.
+                    Ok(mut ready) => ready.clear_ready(),
+                    Err(_) => return,
+                },
+                () = tokio::time::sleep(timeout) => {}
             }
-            ready = socket.readable() => match ready {
-                // The next turn drains the socket.
-                Ok(mut ready) => ready.clear_ready(),
-                Err(_) => return,
-            },
-            () = tokio::time::sleep(timeout) => {}
+        }
+    }
+}
+
+impl Drop for DriverTask {
+    fn drop(&mut self) {
+        if let Ok(mut state) = self.shared.running() {
+            state.has_ended = true;
+            state.cancel_all(CallErrorKind::ClientStopped, RUNTIME_ENDED);
+        }
+        if self.shared.origin.is_inherited() {
+            // The epoll instance is shared, so this would deregister the parent's socket.
+            std::mem::forget(self.socket.take());
+        }
+
+        let Some(mut state) = self.shared.state() else {
+            return;
+        };
+        state.pending_calls.clear();
+        state.pending_closes.clear();
+        state.pending_renewals.clear();
+        for mut queue in std::mem::take(&mut state.queues).into_values() {
+            queue.wake();
         }
     }
 }
@@ -533,25 +684,14 @@ async fn requeue() {
     .await;
 }
 
-/// Fails all operations when the driver task ends, so that no caller waits forever.
-struct ShutdownGuard(Arc<Shared>);
-
-impl Drop for ShutdownGuard {
-    fn drop(&mut self) {
-        let mut state = self.0.state();
-        state.has_ended = true;
-        state.cancel_all(RUNTIME_ENDED);
-        state.pending_calls.clear();
-        state.pending_closes.clear();
-        state.pending_renewals.clear();
-
-        for mut queue in std::mem::take(&mut state.queues).into_values() {
-            queue.wake();
-        }
-    }
-}
-
 impl State {
+    fn has_waiting_callers(&self) -> bool {
+        !self.pending_calls.is_empty()
+            || !self.pending_closes.is_empty()
+            || !self.pending_renewals.is_empty()
+            || self.queues.values().any(|queue| queue.is_awaited_elsewhere)
+    }
+
     /// Does I/O and dispatches completions and events.
     ///
     /// Returns the maximum delay until the next turn.
@@ -560,7 +700,8 @@ impl State {
             Ok(completions) => self.complete(completions),
             Err(error) => {
                 tracing::warn!(%error, "the client's socket failed");
-                self.cancel_all(&format!("the client's socket failed: {error}"));
+                let reason = format!("the client's socket failed: {error}");
+                self.cancel_all(CallErrorKind::Cancelled, &reason);
             }
         }
 
@@ -577,11 +718,15 @@ impl State {
         if !self.pending_renewals.is_empty() {
             self.complete_renewals();
         }
-        self.connection.poll_after()
+
+        let timeout = self.connection.poll_after();
+        self.pending_renewals.first().map_or(timeout, |oldest| {
+            timeout.min(oldest.deadline.since(self.connection.now()))
+        })
     }
 
-    /// Notifies the callers whose renewal is confirmed. If no renewal is in progress any more, the
-    /// others are dropped, which they see as failure.
+    /// Notifies the callers whose renewal is confirmed. The others are dropped at their deadline,
+    /// or if no renewal is in progress any more, which they see as failure.
     fn complete_renewals(&mut self) {
         let used_at = self.connection.core().core().session_used();
         let is_confirmed = |renewal: &mut Renewal| used_at >= Some(renewal.requested_at);
@@ -589,9 +734,10 @@ impl State {
             _ = renewal.caller.send(());
         }
 
-        if !self.connection.core().core().is_renewing() {
-            self.pending_renewals.clear();
-        }
+        let is_renewing = self.connection.core().core().is_renewing();
+        let now = self.connection.now();
+        self.pending_renewals
+            .retain(|renewal| is_renewing && now < renewal.deadline);
     }
 
     fn deliver_events(&mut self) -> bool {
@@ -616,14 +762,14 @@ impl State {
 
     /// Fails all operations. They are cancelled in the core, which knows which ones were never
     /// sent.
-    fn cancel_all(&mut self, reason: &str) {
+    fn cancel_all(&mut self, kind: CallErrorKind, reason: &str) {
         #[expect(clippy::disallowed_methods, reason = "the order doesn't matter")]
         let tickets = self.pending_calls.keys().copied();
         for completion in self.connection.cancel_and_collect(tickets) {
             if let Some(caller) = self.pending_calls.remove(&completion.ticket) {
                 let answer = self
                     .connection
-                    .result_of_cancelled(completion.outcome, reason);
+                    .result_of_cancelled(completion.outcome, kind, reason);
                 _ = caller.send(answer);
             }
         }
@@ -634,31 +780,24 @@ impl State {
 struct Operation<'a> {
     shared: &'a Shared,
     ticket: Ticket,
-    answer: oneshot::Receiver<CallResult>,
     is_complete: bool,
 }
 
 impl<'a> Operation<'a> {
     /// Queues an operation.
-    fn submit(shared: &'a Shared, class: Class, request: Bytes) -> Result<Self, CallError> {
-        let mut state = shared.state();
-        if state.has_ended {
-            return Err(CallError::new(
-                CallErrorKind::Cancelled,
-                Executed::No,
-                RUNTIME_ENDED,
-            ));
-        }
-
-        let ticket = state.connection.submit(class, request)?;
-        let (caller, answer) = oneshot::channel();
-        state.pending_calls.insert(ticket, caller);
-        drop(state);
-        shared.wake_driver.notify_one();
+    fn submit(
+        shared: &'a Arc<Shared>,
+        class: Class,
+        request: Bytes,
+        caller: oneshot::Sender<CallResult>,
+    ) -> Result<Self, CallError> {
+        let ticket = shared.start(|state| {
+            let submitted = state.connection.submit(class, request);
+            submitted.inspect(|ticket| _ = state.pending_calls.insert(*ticket, caller))
+        })??;
         Ok(Self {
             shared,
             ticket,
-            answer,
             is_complete: false,
         })
     }
@@ -670,7 +809,9 @@ impl Drop for Operation<'_> {
             return;
         }
 
-        let mut state = self.shared.state();
+        let Ok(mut state) = self.shared.running() else {
+            return;
+        };
         // Don't wake the driver. A large job that is being dropped would free one slot after
         // another, and all of it would be sent. The operation's reply or timer wakes it instead.
         if state.pending_calls.remove(&self.ticket).is_some() {

@@ -194,7 +194,7 @@ impl FrontEnd {
             .transpose()?;
 
         let poll = Poll::new()?;
-        let clock = Clock::new();
+        let clock = Clock::counting_suspend();
         let mut listener = Listener::bind(options.listen, options.is_private, CONNECTIONS_MAX)?;
         listener.register(poll.registry(), LISTENER)?;
         let identity = listener.identity();

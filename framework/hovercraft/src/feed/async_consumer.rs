@@ -1,11 +1,12 @@
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::Stream;
 use hovercraft_runtime::client::CallError;
+use tokio::runtime::Handle;
 
 use super::cursor::Cursor;
 use super::page::Page;
@@ -69,7 +70,7 @@ impl<T> AsyncConsumer<T> {
             Box::pin(async move {
                 // Even a zero-length sleep would wait for the timer's next tick.
                 if !delay.is_zero() {
-                    tokio::time::sleep(delay).await;
+                    sleep(delay).await;
                 }
                 page_of(call.await)
             })
@@ -116,6 +117,22 @@ impl<T> AsyncConsumer<T> {
     pub async fn next(&mut self) -> Option<Result<Batch<T>, FeedError>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
+}
+
+/// Sleeps on the runtime that polls it. A tokio timer stays with its first runtime, so it would
+/// hang or panic if the consumer moved on from one that has stopped.
+async fn sleep(delay: Duration) {
+    let mut timer = pin!(tokio::time::sleep(delay));
+    let mut runtime = Handle::current().id();
+    poll_fn(|context| {
+        let current = Handle::current().id();
+        if std::mem::replace(&mut runtime, current) != current {
+            let deadline = timer.deadline();
+            timer.set(tokio::time::sleep_until(deadline));
+        }
+        timer.as_mut().poll(context)
+    })
+    .await;
 }
 
 impl<T> Stream for AsyncConsumer<T> {

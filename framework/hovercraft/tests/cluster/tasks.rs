@@ -5,14 +5,16 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
+use hovercraft::feed::{AsyncConsumer, FeedError, Page, Start};
 use hovercraft_config::{ClientOptions, FanOut, Threads};
 use hovercraft_runtime::client::{CallErrorKind, Class, Executed, Notification};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::harness::{Cluster, config, counter, failure, number};
+use crate::harness::{Cluster, GUARD, config, counter, failure, number};
 use crate::ledger::{Gate, Ledger};
 
 fn runtime() -> Runtime {
@@ -251,9 +253,84 @@ fn operations_end_with_the_runtime_of_their_client() {
         // Without a session, the client holds back both operations.
         let write = begin(client.call(b"add a 1")).await;
         let read = begin(client.call_as(Class::Read, b"get a")).await;
+        let mut earlier = client.subscribe();
+        let renewal = begin(client.renew()).await;
         drop(tokio::task::spawn_blocking(move || drop(first)).await);
         for result in [write.await, read.await, client.call(b"add a 1").await] {
-            assert_eq!(failure(result), (CallErrorKind::Cancelled, Executed::No));
+            assert!(!result.as_ref().unwrap_err().is_transient());
+            assert_eq!(
+                failure(result),
+                (CallErrorKind::ClientStopped, Executed::No)
+            );
         }
+        assert!(!renewal.await && !client.renew().await);
+        assert_eq!(earlier.next().await, None);
+        assert_eq!(client.subscribe().next().await, None);
+    });
+}
+
+/// Returns a client whose runtime runs only inside `block_on`.
+fn on_idle_runtime(options: &ClientOptions) -> (Runtime, AsyncClient) {
+    let idle = Builder::new_current_thread().enable_all().build().unwrap();
+    let client = idle.block_on(async { AsyncClient::connect(options).unwrap() });
+    (idle, client)
+}
+
+fn on_other_runtime(test: impl Future<Output = ()>) {
+    runtime().block_on(async { tokio::time::timeout(GUARD, test).await.unwrap() });
+}
+
+#[test]
+fn a_client_works_while_its_runtime_is_not_driven() {
+    let cluster = Cluster::start_unicast(1);
+    let (idle, client) = on_idle_runtime(&cluster.options());
+    on_other_runtime(async {
+        assert_eq!(number(client.call(b"tell one").await), 1);
+        let event = client.subscribe().next().await;
+        assert!(matches!(event, Some(Notification::Event { body, .. }) if body == "one"));
+        assert!(client.renew().await);
+        client.close().await;
+    });
+    assert_eq!(number(idle.block_on(client.call(b"add a 1"))), 1);
+}
+
+#[test]
+fn calls_time_out_while_their_runtime_is_not_driven() {
+    // No node runs, so nothing answers.
+    let (_idle, client) = on_idle_runtime(&ClientOptions {
+        timeout: Duration::from_millis(100),
+        ..config(3).client_options()
+    });
+    on_other_runtime(async {
+        let result = client.call(b"add a 1").await;
+        assert_eq!(failure(result), (CallErrorKind::Unavailable, Executed::No));
+        assert!(!client.renew().await);
+    });
+}
+
+#[test]
+fn a_consumer_that_was_pausing_reports_the_end_of_its_runtime() {
+    let (first, client) = on_idle_runtime(&config(3).client_options());
+    let too_large = vec![0; config(3).client_options().request_max + 1];
+    let mut request = Some(too_large);
+    let mut consumer = AsyncConsumer::new(client, Start::Outbox, move |client, _| {
+        let call = client.call(&request.take().unwrap_or_default());
+        async {
+            call.await
+                .map(|_| -> Page<u8> { unreachable!("no node runs") })
+        }
+    });
+    first.block_on(async {
+        // The failure starts a backoff.
+        consumer.next().await.unwrap().unwrap_err();
+        drop(begin(consumer.next()).await);
+    });
+
+    drop(first);
+    on_other_runtime(async {
+        let Some(Err(FeedError::Call(error))) = consumer.next().await else {
+            panic!("the read must fail")
+        };
+        assert_eq!(error.kind(), CallErrorKind::ClientStopped);
     });
 }

@@ -187,6 +187,12 @@ impl Endpoint {
         self.core.cancel(now, ticket)
     }
 
+    /// See [`Client::detach`].
+    pub fn detach(&mut self, seed: u64) -> Ticket {
+        self.is_completing = false;
+        self.core.detach(seed)
+    }
+
     /// See [`Client::poll_event`].
     pub fn poll_event(&mut self) -> Option<Notification> {
         self.core.poll_event()

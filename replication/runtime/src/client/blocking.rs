@@ -69,7 +69,8 @@ impl<S: Interface> Client<S> {
         self.pipelined.session_until()
     }
 
-    /// Returns the current time on the clock used by [`session_until`](Self::session_until).
+    /// Returns the current time on the clock used by [`session_until`](Self::session_until), which
+    /// keeps running while the machine is suspended.
     pub fn now(&self) -> Instant {
         self.pipelined.now()
     }

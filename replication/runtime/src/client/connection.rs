@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,10 +10,11 @@ use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_config::ClientOptions;
 use hovercraft_core::client::{
-    CallError, CallErrorKind, Endpoint, EndpointOutput, LastError, Recipient,
+    CallError, CallErrorKind, Endpoint, EndpointOutput, Executed, LastError, Recipient,
 };
 use hovercraft_core::service::Interface;
 use hovercraft_platform::entropy;
+use hovercraft_platform::fork::Origin;
 use r2p2::client::{Class, Completion, NotExecuted, Notification, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::PacketProtector;
@@ -21,6 +23,7 @@ use r2p2_udp::{Clock, Protected, Queues, Setup, SetupError, SocketOptions, Waker
 
 use super::ConnectError;
 use super::key::ClientKey;
+use super::lasting_waker::LastingWaker;
 use super::network_changes::NetworkChanges;
 use crate::metrics::telemetry::ClientTracer;
 
@@ -28,17 +31,26 @@ const RECEIVE_BUDGET: usize = 256;
 
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The kernel's timeouts don't count suspended time, so this is how long a client that may hold a
+/// lease takes to notice a suspend.
+const LEASE_SLEEP_MAX: Duration = Duration::from_millis(100);
+
 const SOCKET: SocketId = SocketId(0);
 
 /// A client endpoint with its socket and clock, exchanging raw bytes.
 ///
-/// It has no background thread, and does I/O only in calls such as `wait`, `poll` and `flush`.
+/// It has no background thread, and does I/O only in calls such as `wait`, `poll` and `flush`. In a
+/// forked child, the first such call reconnects.
 #[derive(Debug)]
 pub struct Connection {
     core: Endpoint,
-    datapath: Protected<Box<dyn Datapath>>,
+    link: Link,
+    waker: Arc<LastingWaker>,
+    /// Counts suspended time, because sessions and leases expire meanwhile.
     clock: Clock,
-    network_changes: NetworkChanges,
+    options: ClientOptions,
+    /// Operations up to this one were submitted before a fork, and belong to the parent.
+    last_inherited: Ticket,
     /// `None` if authentication is off or doesn't use a client key.
     key: Option<ClientKey>,
     next_timer_at: Instant,
@@ -48,6 +60,39 @@ pub struct Connection {
     transmit: TransmitBatch,
     completed: Vec<Completion>,
     tracer: Option<ClientTracer>,
+}
+
+/// The parts of a connection that a forked child would share with its parent.
+#[derive(Debug)]
+struct Link {
+    origin: Origin,
+    datapath: Protected<Box<dyn Datapath>>,
+    network_changes: NetworkChanges,
+}
+
+impl Link {
+    fn open(
+        options: &ClientOptions,
+        clock: Clock,
+        protector: Option<PacketProtector>,
+    ) -> Result<Self, ConnectError> {
+        let mut setup = Setup::new(clock);
+        setup.set_spin(options.spin);
+
+        let socket = options.socket()?;
+        let network_changes =
+            NetworkChanges::new(options, &socket).map_err(|source| SetupError::System {
+                what: "duplicate a socket",
+                source,
+            })?;
+        assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
+
+        Ok(Self {
+            origin: Origin::here(),
+            datapath: Protected::new(options.attach_datapath()?.open(setup)?, protector),
+            network_changes,
+        })
+    }
 }
 
 impl Connection {
@@ -69,27 +114,19 @@ impl Connection {
     }
 
     /// Like [`open`](Self::open), but seals packets with `protector` instead of the key in
-    /// `options`.
+    /// `options`. The connection must not be used after a fork.
     pub fn with_protector(
         options: &ClientOptions,
         protector: Option<PacketProtector>,
     ) -> Result<Self, ConnectError> {
-        let clock = Clock::new();
-        let mut setup = Setup::new(clock);
-        setup.set_spin(options.spin);
-
-        let socket = options.socket()?;
-        let network_changes =
-            NetworkChanges::new(options, &socket).map_err(|source| SetupError::System {
-                what: "duplicate a socket",
-                source,
-            })?;
-        assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
-
+        let clock = Clock::counting_suspend();
+        let link = Link::open(options, clock, protector)?;
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::random_u64)),
-            datapath: Protected::new(options.attach_datapath()?.open(setup)?, protector),
-            network_changes,
+            waker: Arc::new(LastingWaker::new(link.datapath.inner().waker())),
+            link,
+            options: options.clone(),
+            last_inherited: Ticket(0),
             key: None,
             clock,
             next_timer_at: Instant::FAR_FUTURE,
@@ -101,8 +138,52 @@ impl Connection {
         })
     }
 
+    /// Must precede any use of the socket, the session or the protector.
+    ///
+    /// A child that went on with its parent's would repeat its sequence numbers. The cluster would
+    /// take one process's request for a retransmission of the other's, and repeat that reply.
+    #[inline]
+    fn reconnect_if_forked(&mut self) -> io::Result<()> {
+        if self.link.origin.is_inherited() {
+            self.reconnect().map_err(|error| {
+                io::Error::other(format!("the client cannot reconnect after a fork: {error}"))
+            })?;
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn reconnect(&mut self) -> Result<(), ConnectError> {
+        let protector = self.key.as_mut().map(ClientKey::restart).transpose()?;
+        // Only one process at a time can bypass the kernel.
+        let options = self.options.clone().without_bypass();
+        let link = Link::open(&options, self.clock, protector)?;
+        self.waker.replace(link.datapath.inner().waker());
+        // Don't close the old descriptors, because a daemon may have closed them and reused their
+        // numbers. The link may also refer to a thread that doesn't exist in this process.
+        std::mem::forget(std::mem::replace(&mut self.link, link));
+
+        // Ignore the configured seed, which the parent is using.
+        self.last_inherited = self.core.detach(entropy::random_u64());
+        self.transmit = TransmitBatch::new();
+        self.next_timer_at = Instant::ZERO;
+        Ok(())
+    }
+
+    /// Returns whether the operation was submitted before a fork, in an ancestor of this process.
+    pub(super) fn is_inherited(&self, ticket: Ticket) -> bool {
+        ticket <= self.last_inherited
+    }
+
     /// Queues an operation. Exactly one completion will carry the returned ticket.
-    pub fn submit(&mut self, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit(&mut self, class: Class, body: Bytes) -> Result<Ticket, CallError> {
+        self.reconnect_if_forked().map_err(|error| {
+            CallError::new(
+                CallErrorKind::ClientStopped,
+                Executed::No,
+                error.to_string(),
+            )
+        })?;
         let now = self.clock.now();
         self.update_key(now);
         let ticket = self.core.submit(now, class, body)?;
@@ -121,7 +202,8 @@ impl Connection {
     /// Cancels an operation, and returns whether it was still outstanding. It produces a completion
     /// either way.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
-        self.core.cancel(self.clock.now(), ticket)
+        // The parent still sends its operations, so a child can't promise that one never runs.
+        !self.link.origin.is_inherited() && self.core.cancel(self.clock.now(), ticket)
     }
 
     /// Cancels `tickets` and returns all uncollected completions, even if the socket has failed.
@@ -150,18 +232,19 @@ impl Connection {
     /// Like [`result`](Self::result), for an operation cancelled for `reason`, which would
     /// otherwise look like a timeout.
     #[cold]
-    pub fn result_of_cancelled(&self, outcome: Outcome, reason: &str) -> Result<Bytes, CallError> {
+    pub fn result_of_cancelled(
+        &self,
+        outcome: Outcome,
+        kind: CallErrorKind,
+        reason: &str,
+    ) -> Result<Bytes, CallError> {
         let is_cancelled = matches!(
             outcome,
             Outcome::Unknown | Outcome::NotExecuted(NotExecuted::NeverSent)
         );
         self.result(outcome).map_err(|error| {
             if is_cancelled {
-                CallError::new(
-                    CallErrorKind::Cancelled,
-                    error.executed(),
-                    reason.to_owned(),
-                )
+                CallError::new(kind, error.executed(), reason.to_owned())
             } else {
                 error
             }
@@ -188,6 +271,7 @@ impl Connection {
     pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Notification>> {
         let deadline = self.clock.now() + timeout;
         let mut is_woken = false;
+        self.reconnect_if_forked()?;
         loop {
             if let Some(event) = self.core.poll_event() {
                 // Flush to acknowledge the event. If a timer is due, also read the socket: a slow
@@ -213,12 +297,16 @@ impl Connection {
     }
 
     fn sleep_until(&mut self, deadline: Instant) -> io::Result<Wake> {
-        let deadline = deadline.min(self.next_timer_at);
-        self.datapath.inner_mut().wait(Some(deadline))
+        let mut deadline = deadline.min(self.next_timer_at);
+        if self.options.session_expiry.is_some() {
+            deadline = deadline.min(self.clock.now() + LEASE_SLEEP_MAX);
+        }
+        self.link.datapath.inner_mut().wait(Some(deadline))
     }
 
     /// Returns the next event, if any. The next `flush` or `poll` acknowledges it.
     pub fn poll_event(&mut self) -> Option<Notification> {
+        self.reconnect_if_forked().ok()?;
         self.core.poll_event()
     }
 
@@ -241,6 +329,7 @@ impl Connection {
 
     pub(super) fn close(&mut self, timeout: Duration) -> io::Result<()> {
         let deadline = self.clock.now() + timeout;
+        self.reconnect_if_forked()?;
         self.begin_close();
         while self.core.core().is_updating() && self.clock.now() < deadline {
             self.next_event(deadline.since(self.clock.now()).min(CLOSE_POLL_INTERVAL))?;
@@ -258,6 +347,7 @@ impl Connection {
 
     /// Sends all submitted requests.
     pub fn flush(&mut self) -> io::Result<()> {
+        self.reconnect_if_forked()?;
         let now = self.clock.now();
         self.drain_outputs(now)
     }
@@ -267,13 +357,21 @@ impl Connection {
         &self.core
     }
 
+    pub(super) fn session_until(&self) -> Option<Instant> {
+        // The session is the parent's, which may close it at any time.
+        if self.link.origin.is_inherited() {
+            return None;
+        }
+        self.core.session_until()
+    }
+
     /// Returns why the client isn't receiving replies.
     pub fn last_error(&self) -> LastError {
         self.core.last_error(self.clock.now())
     }
 
     pub(super) fn socket_counters(&self) -> SocketCounters {
-        self.datapath.inner().counters(SOCKET)
+        self.link.datapath.inner().counters(SOCKET)
     }
 
     /// Returns the current time on the clock of [`Completion::submitted`].
@@ -282,15 +380,22 @@ impl Connection {
     }
 
     pub(super) fn waker(&self) -> Waker {
-        self.datapath.inner().waker()
+        self.waker.handle()
     }
 
-    /// Returns the descriptor that an external event loop should poll for readability. Fails if the
-    /// datapath has none, but the built-in ones always do.
+    /// Returns the descriptor that an external event loop should poll for readability. Fails in a
+    /// forked child that hasn't reconnected yet, or if the datapath has none.
     pub fn socket(&self) -> io::Result<BorrowedFd<'_>> {
         const MESSAGE: &str = "the datapath has no descriptor for an event loop; set datapath = \
                            \"auto\" for this client";
-        self.datapath
+        if self.link.origin.is_inherited() {
+            return Err(io::Error::other(
+                "the client's socket belongs to the parent process; after a fork, call `poll` \
+                 before `socket`",
+            ));
+        }
+        self.link
+            .datapath
             .inner()
             .descriptor(SOCKET)
             .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, MESSAGE))
@@ -298,7 +403,7 @@ impl Connection {
 
     /// Returns how soon an external event loop must call `poll`, even if nothing arrives.
     pub fn poll_after(&self) -> Duration {
-        if self.completed.is_empty() {
+        if self.completed.is_empty() && !self.link.origin.is_inherited() {
             self.next_timer_at.since(self.clock.now())
         } else {
             Duration::ZERO
@@ -307,6 +412,8 @@ impl Connection {
 
     /// Receives and sends once. Returns whether more datagrams may be waiting.
     fn turn(&mut self) -> io::Result<bool> {
+        self.reconnect_if_forked()?;
+
         // Skipping the read gets the request out one system call sooner. The next turn picks up
         // anything that has arrived.
         let budget = if self.can_skip_receive && self.clock.now() < self.next_timer_at {
@@ -314,7 +421,10 @@ impl Connection {
         } else {
             RECEIVE_BUDGET
         };
-        let count = self.datapath.receive(SOCKET, budget, &mut self.received)?;
+        let count = self
+            .link
+            .datapath
+            .receive(SOCKET, budget, &mut self.received)?;
         let may_have_more = count >= RECEIVE_BUDGET;
 
         let now = self.received.read_at().unwrap_or_else(|| self.clock.now());
@@ -333,8 +443,8 @@ impl Connection {
             self.core.handle_timeout(now);
         }
 
-        if let Some(frontend) = self.network_changes.refresh(now, &mut self.core)
-            && let Some(protector) = self.datapath.protector_mut()
+        if let Some(frontend) = self.link.network_changes.refresh(now, &mut self.core)
+            && let Some(protector) = self.link.datapath.protector_mut()
         {
             protector.set_frontend(frontend);
             if let Some(key) = &mut self.key {
@@ -349,7 +459,7 @@ impl Connection {
     fn update_key(&mut self, now: Instant) {
         if let Some(key) = &mut self.key
             && let Some(new_protector) = key.update(now, &mut self.core)
-            && let Some(protector) = self.datapath.protector_mut()
+            && let Some(protector) = self.link.datapath.protector_mut()
         {
             *protector = new_protector;
         }
@@ -385,7 +495,7 @@ impl Connection {
                         .key
                         .as_ref()
                         .map_or(deadline, |key| deadline.min(key.next_deadline()));
-                    return self.datapath.transmit(&mut self.transmit);
+                    return self.link.datapath.transmit(&mut self.transmit);
                 }
             }
         }
@@ -398,6 +508,8 @@ impl Transport for Connection {
     }
 
     fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant)) {
+        // `completions` reports a failure.
+        _ = self.reconnect_if_forked();
         call(&mut self.core, self.clock.now());
     }
 

@@ -24,7 +24,7 @@ pub enum ConnectErrorKind {
     Key,
     /// The socket couldn't be opened or configured.
     Socket,
-    /// The socket couldn't be registered with the async runtime.
+    /// The socket couldn't be registered with the async runtime, or a thread couldn't be started.
     Runtime,
 }
 
@@ -40,6 +40,8 @@ enum Cause {
     Setup(SetupError),
     #[error("cannot register the client's socket with the tokio runtime: {0}")]
     Runtime(#[source] io::Error),
+    #[error("cannot start the thread that watches async clients: {0}")]
+    Watchdog(#[source] io::Error),
 }
 
 impl ConnectError {
@@ -49,7 +51,7 @@ impl ConnectError {
             Cause::UnsupportedType(_) => ConnectErrorKind::UnsupportedType,
             Cause::Key(_) => ConnectErrorKind::Key,
             Cause::Sender(_) | Cause::Setup(_) => ConnectErrorKind::Socket,
-            Cause::Runtime(_) => ConnectErrorKind::Runtime,
+            Cause::Runtime(_) | Cause::Watchdog(_) => ConnectErrorKind::Runtime,
         }
     }
 
@@ -61,6 +63,11 @@ impl ConnectError {
     #[doc(hidden)]
     pub fn runtime(source: io::Error) -> Self {
         Self(Cause::Runtime(source))
+    }
+
+    #[doc(hidden)]
+    pub fn watchdog(source: io::Error) -> Self {
+        Self(Cause::Watchdog(source))
     }
 }
 

@@ -51,6 +51,20 @@ impl ClientKey {
         Ok(Some((key, protector)))
     }
 
+    /// Returns a protector that shares no traffic keys or packet numbers with earlier ones, for a
+    /// client without a session.
+    ///
+    /// This works without the file, which a daemon may no longer be able to read.
+    pub(super) fn restart(&mut self) -> Result<PacketProtector, KeyError> {
+        self.check_file_and_expiry();
+        if let Some(keys) = self.replacement.take() {
+            self.keys = keys;
+        }
+        self.change = KeyChange::default();
+        self.has_expired = false;
+        self.keys.client(self.frontend).map(PacketProtector::new)
+    }
+
     pub(super) const fn set_frontend(&mut self, frontend: Address) {
         if self.frontend.is_some() {
             self.frontend = Some(frontend);

@@ -6,6 +6,9 @@
 //! There is no background thread, so replies are received and requests retransmitted only while you
 //! are inside one of the client's methods.
 //!
+//! In a forked child, a client reconnects on first use. Its session and any operations in flight
+//! stay with the parent (docs/guide/embedding.md#forks-and-runtimes).
+//!
 //! ```no_run
 //! use hovercraft_config::ClusterConfig;
 //! use hovercraft_runtime::client::Client;
@@ -21,6 +24,7 @@ mod blocking;
 mod connection;
 mod error;
 mod key;
+mod lasting_waker;
 mod network_changes;
 mod pipelined;
 
@@ -32,6 +36,8 @@ pub use connection::Connection;
 pub use error::{ConnectError, ConnectErrorKind};
 pub use hovercraft_admin::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
 pub use hovercraft_core::client::{CallError, CallErrorKind, Executed, LastError};
+#[doc(hidden)]
+pub use hovercraft_platform::fork::Origin;
 pub use pipelined::{Completion, PipelinedClient};
 pub use r2p2::client::{ActsFor, Class, ClientCounters, KeyRefusal, Notification, Ticket};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_config::ClientOptions;
 use hovercraft_core::Position;
-use hovercraft_core::client::{CallError, LastError};
+use hovercraft_core::client::{CallError, CallErrorKind, LastError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{Interface, Service};
 use r2p2::client::{Class, ClientCounters, Notification, Ticket};
@@ -89,18 +89,18 @@ impl<S: Interface> PipelinedClient<S> {
     /// [`classify`](Interface::classify) decides whether it is sent as a read or a write.
     ///
     /// # Errors
-    /// [`QueueFull`](super::CallErrorKind::QueueFull) if too many operations are waiting, or
-    /// [`RequestTooLarge`](super::CallErrorKind::RequestTooLarge). The operation isn't executed and
+    /// [`QueueFull`](CallErrorKind::QueueFull) if too many operations are waiting, or
+    /// [`RequestTooLarge`](CallErrorKind::RequestTooLarge). The operation isn't executed and
     /// produces no completion.
     pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {
         let class = S::classify(request);
         let body = S::encode_request(request);
-        Ok(self.connection.submit(class, body)?)
+        self.connection.submit(class, body)
     }
 
     /// Cancels an operation, and returns whether it was still in flight.
     ///
-    /// If so, it completes as [`Cancelled`](super::CallErrorKind::Cancelled), and the error says
+    /// If so, it completes as [`Cancelled`](CallErrorKind::Cancelled), and the error says
     /// whether it may have been executed. The cluster can still execute it until it processes
     /// another request that this client sent after all earlier operations had ended.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
@@ -146,7 +146,7 @@ impl<S: Interface> PipelinedClient<S> {
                     let reason = format!("the client's socket failed: {error}");
                     return self
                         .connection
-                        .result_of_cancelled(outcome, &reason)
+                        .result_of_cancelled(outcome, CallErrorKind::Cancelled, &reason)
                         .and_then(decode_reply::<S>);
                 }
             }
@@ -160,9 +160,15 @@ impl<S: Interface> PipelinedClient<S> {
     ) -> Vec<Completion<S::Reply>> {
         let decode = |completion: r2p2::client::Completion| {
             let ticket = completion.ticket;
-            let result = if !self.cancelled.is_empty() && self.cancelled.remove(&ticket) {
+            let cancelled = |reason| {
+                let outcome = completion.outcome.clone();
                 self.connection
-                    .result_of_cancelled(completion.outcome, "the caller has cancelled it")
+                    .result_of_cancelled(outcome, CallErrorKind::Cancelled, reason)
+            };
+            let result = if !self.cancelled.is_empty() && self.cancelled.remove(&ticket) {
+                cancelled("the caller has cancelled it")
+            } else if self.connection.is_inherited(ticket) {
+                cancelled("it was submitted before a fork, so its reply goes to the parent process")
             } else {
                 self.connection.result(completion.outcome)
             };
@@ -212,9 +218,10 @@ impl<S: Interface> PipelinedClient<S> {
     /// The cluster may still [evict](hovercraft_core::SessionEnd::Evicted) the session earlier.
     ///
     /// The time is on the clock of [`now`](Self::now). Returns `None` if there is no session or no
-    /// [`session_expiry`](ClientOptions::session_expiry).
+    /// [`session_expiry`](ClientOptions::session_expiry). A forked child doesn't have its parent's
+    /// session.
     pub fn session_until(&self) -> Option<Instant> {
-        self.connection.core().session_until()
+        self.connection.session_until()
     }
 
     /// Returns the client's best explanation for not receiving replies.
@@ -248,7 +255,8 @@ impl<S: Interface> PipelinedClient<S> {
     /// elapses.
     ///
     /// # Errors
-    /// Fails if the datapath has no descriptor. The built-in ones always do.
+    /// Fails if the datapath has no descriptor, but the built-in ones always do. A forked child
+    /// gets a new socket, so there this fails until you have called [`poll`](Self::poll).
     pub fn socket(&self) -> io::Result<std::os::fd::BorrowedFd<'_>> {
         self.connection.socket()
     }
@@ -291,7 +299,8 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.socket_counters()
     }
 
-    /// Returns the current time on the clock of [`Completion::submitted`].
+    /// Returns the current time on the clock of [`Completion::submitted`] and
+    /// [`session_until`](Self::session_until), which keeps running while the machine is suspended.
     pub fn now(&self) -> Instant {
         self.connection.now()
     }
@@ -315,7 +324,7 @@ impl<S: Service> PipelinedClient<S> {
     ) -> Result<Ticket, CallError> {
         let class = <S as Service>::classify(request);
         let body = encode_idempotent::<S>(key, request)?;
-        Ok(self.connection.submit(class, body)?)
+        self.connection.submit(class, body)
     }
 }
 
@@ -326,6 +335,6 @@ impl PipelinedClient<Bytes> {
     /// See [`Interface::classify`] for what the class means.
     pub fn submit_as(&mut self, class: Class, request: &[u8]) -> Result<Ticket, CallError> {
         let body = Bytes::copy_from_slice(request);
-        Ok(self.connection.submit(class, body)?)
+        self.connection.submit(class, body)
     }
 }

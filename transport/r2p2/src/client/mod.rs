@@ -367,6 +367,32 @@ impl Client {
         }
     }
 
+    /// Makes this copy of a client independent of the original, for example after a `fork`.
+    ///
+    /// The session, its events and all outstanding operations stay with the original, so here the
+    /// operations complete with [`Outcome::Unknown`], and nothing is sent about them. The copy
+    /// needs its own address, and a `seed` that no other client has. Returns the last ticket that
+    /// the original issued.
+    pub fn detach(&mut self, seed: u64) -> Ticket {
+        self.sender.complete_all(
+            |_| true,
+            &Outcome::Unknown,
+            &mut self.sessions,
+            &mut self.cx,
+        );
+        // Even these may be executed, because the original will send them.
+        while let Some(ticket) = self.held.oldest().map(|oldest| oldest.ticket) {
+            self.complete_held(ticket, Outcome::Unknown);
+        }
+
+        self.cx.detach(seed);
+        self.held = Held::default();
+        self.sender = Sender::new(seed, &mut self.cx);
+        self.sessions.detach(&self.cx.config);
+        self.is_changing_key = false;
+        self.cx.last_ticket()
+    }
+
     /// Returns the next event, if any.
     ///
     /// This acknowledges the event. The servers buffer only a limited number of unacknowledged
@@ -824,6 +850,10 @@ impl Client {
 
     /// Fails `ticket` as not executed if it is held, and returns whether it was.
     fn fail_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
+        self.complete_held(ticket, Outcome::NotExecuted(reason))
+    }
+
+    fn complete_held(&mut self, ticket: Ticket, outcome: Outcome) -> bool {
         let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else {
             return false;
         };
@@ -842,7 +872,7 @@ impl Client {
 
         let completion = Completion {
             ticket,
-            outcome: Outcome::NotExecuted(reason),
+            outcome,
             entry_index: None,
             from: None,
             attempts: 0,

@@ -51,6 +51,25 @@ impl Context {
         }
     }
 
+    /// Starts over with `seed`, keeping only what the application has seen or is waiting for.
+    pub(crate) fn detach(&mut self, seed: u64) {
+        let config = ClientConfig {
+            nonce_seed: self.config.nonce_seed.map(|old| old ^ seed),
+            ..self.config.clone()
+        };
+        *self = Self {
+            cluster: self.cluster,
+            last_ticket: self.last_ticket,
+            output: std::mem::take(&mut self.output).without_packets(),
+            counters: std::mem::take(&mut self.counters),
+            ..Self::new(config, seed)
+        };
+    }
+
+    pub(crate) const fn last_ticket(&self) -> Ticket {
+        Ticket(self.last_ticket)
+    }
+
     pub(crate) const fn new_operation(
         &mut self,
         body: Bytes,

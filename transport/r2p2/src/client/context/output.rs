@@ -32,6 +32,13 @@ pub(crate) struct Output {
 }
 
 impl Output {
+    pub(super) fn without_packets(self) -> Self {
+        Self {
+            completions: self.completions,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn ready_packets(&self) -> usize {
         self.transmits.len()
     }

@@ -38,7 +38,8 @@ pub enum Notification<M = Bytes> {
         reason: String,
     },
     /// The session expired or was closed, or its cluster was replaced. The service knows this too,
-    /// and later notifications are for a new session.
+    /// and later notifications are for a new session. A forked child also gets this for its
+    /// parent's session, which continues in the parent.
     SessionEnded,
     /// No server has confirmed the session for its whole expiry time, so events may be missing.
     ///

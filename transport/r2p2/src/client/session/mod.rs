@@ -60,6 +60,14 @@ impl Sessions {
         self.updates.on_session_ended();
     }
 
+    /// Forgets all sessions and their undelivered events. Their requests must have completed.
+    pub(crate) fn detach(&mut self, config: &ClientConfig) {
+        let original = std::mem::replace(self, Self::new(config));
+        if original.table.current_id().is_some() || original.updates.has_event() {
+            self.updates.inherit_end_of(&original.updates);
+        }
+    }
+
     #[inline]
     pub(crate) fn on_operations_completed(&mut self, id: RequestId, role: Role) {
         match role {

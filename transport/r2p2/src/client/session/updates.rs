@@ -240,6 +240,13 @@ impl SessionUpdates {
         self.needs_reack = false;
     }
 
+    /// Like [`on_session_ended`](Self::on_session_ended), for the session of `original`.
+    pub(crate) fn inherit_end_of(&mut self, original: &Self) {
+        if self.expiry.is_some() || original.inbox.is_used() || original.has_event() {
+            self.inbox.end_session();
+        }
+    }
+
     pub(crate) const fn renewal(&self) -> Option<Instant> {
         self.renewal
     }

@@ -309,3 +309,35 @@ fn a_client_for_one_caller_opens_no_second_session() {
     world.client.renew(world.now);
     assert!(world.sent().is_empty());
 }
+
+#[test]
+fn a_detached_copy_leaves_the_session_and_its_operations_to_the_original() {
+    let mut world = World::open(ClientConfig {
+        session_expiry: Some(ms(2000)),
+        outstanding_max: 2,
+        ..config()
+    });
+    let sent = world.submit("sent");
+    let request = world.only_sent();
+    world.receive(NODES[0], &event(SESSION, 1, 1, b"a"));
+    world.sent();
+    let mut queue = |body| world.client.submit(world.now, Class::Write, body).unwrap();
+    let [unsent, held] = ["unsent", "held"].map(|body| queue(Bytes::from(body)));
+    assert!(world.client.held() > 0);
+
+    assert_eq!(world.client.detach(8), held);
+    assert!(world.sent().is_empty());
+    let done = world.done().into_iter().map(|it| (it.ticket, it.outcome));
+    assert_eq!(
+        BTreeMap::from_iter(done),
+        [sent, unsent, held].map(|it| (it, Outcome::Unknown)).into()
+    );
+    assert_eq!(world.client.session_until(), None);
+    assert_eq!(world.client.poll_event(), Some(Notification::SessionEnded));
+    assert_eq!(world.client.poll_event(), None);
+
+    assert!(world.submit("own") > held);
+    assert_eq!(world.only_sent().session().client, 0, "it opens a session");
+    world.answer(&request, NODES[0], b"for the original");
+    assert!(world.done().is_empty());
+}
