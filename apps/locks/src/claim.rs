@@ -23,8 +23,8 @@ const RETRIES_PER_LEASE: u32 = 10;
 /// # Clocks
 ///
 /// A lease is counted from when the request that got [`Reply::Held`] was sent, less 1% for clock
-/// drift. This assumes that the client's clock keeps running, which isn't true while its machine is
-/// suspended. Only the fencing token protects against that.
+/// drift. Pass in times from a clock that keeps running while the machine is suspended, such as
+/// [`Client::now`](hovercraft::Client::now). [`std::time::Instant`] doesn't.
 #[derive(Clone, Debug)]
 pub struct Claim {
     name: String,

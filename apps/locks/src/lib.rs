@@ -11,14 +11,17 @@
 //!   one whose machine was suspended, by tracking the highest token it has seen.
 //! - **New timelines.** After a restore, recovery or empty start, there may be a holder that the
 //!   service has no record of. A claim is therefore *delayed* until the timeline is as old as its
-//!   lease. Claims inherited from the earlier timeline are never granted or renewed, but block
-//!   their lock for one more lease.
+//!   lease, and as the longest one that its lock had before. Claims inherited from the earlier
+//!   timeline are never granted or renewed, but block their lock for one more lease. An operator
+//!   can [end this wait](Request::EndWait).
+//! - **Versions.** Version 2 added `EndWait`, and remembers leases after their claims have ended.
 //! - **Sessions.** When a session ends, its client stops waiting. It keeps the locks it holds until
 //!   their leases expire, since it may still rely on them, unless it closed the session itself.
 
 #![forbid(unsafe_code)]
 
 mod claim;
+mod history;
 #[cfg(test)]
 mod simulated;
 #[cfg(test)]
@@ -33,6 +36,9 @@ use hovercraft::{Class, ClientId, Context, Instant, Metrics, QueryContext, Servi
 use serde::{Deserialize, Serialize};
 
 pub use claim::{Claim, State};
+pub use history::HISTORY_MAX;
+
+use history::History;
 
 /// Maximum number of claims across all clients and locks.
 pub const CLAIMS_MAX: usize = 100_000;
@@ -78,6 +84,14 @@ pub enum Request {
         /// The last name on the previous page, or `None` for the first page.
         after: Option<String>,
     },
+    /// Stops waiting for leases from before the last restore, recovery or empty start. Needs
+    /// operator permission.
+    ///
+    /// If an earlier holder is still running, the lock then has two.
+    EndWait {
+        /// The lock's name, or `None` for all locks.
+        name: Option<String>,
+    },
 }
 
 /// A reply from the lock service.
@@ -99,7 +113,7 @@ pub enum Reply {
     NotClaimed,
     /// Up to [`LIST_MAX`] locks. An empty list marks the end.
     Locks(Vec<Lock>),
-    /// The claim was refused, and nothing changed.
+    /// The request was refused, and nothing changed.
     Refused(Refusal),
     /// Like [`Waiting`](Self::Waiting), but leases from an earlier timeline may still be valid.
     Delayed {
@@ -110,6 +124,11 @@ pub enum Reply {
     TooEarly {
         /// Time until the same request can succeed.
         left: Duration,
+    },
+    /// The lock no longer waits for leases from an earlier timeline.
+    WaitEnded {
+        /// Number of claims that were waiting, and now hold their lock.
+        granted: u64,
     },
 }
 
@@ -140,7 +159,7 @@ pub struct Lock {
     pub waiting: u64,
 }
 
-/// Why a claim was refused.
+/// Why a request was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The client has no session, so it couldn't be notified.
@@ -155,6 +174,14 @@ pub enum Refusal {
     /// There are already [`CLAIMS_MAX`] claims.
     #[error("the service has {CLAIMS_MAX} claims, which is the limit")]
     Full,
+    /// Only an operator may end a wait.
+    #[error("ending the wait needs operator permission")]
+    NotOperator,
+    /// The waits of [`HISTORY_MAX`] locks have already been ended by name.
+    #[error(
+        "the waits of {HISTORY_MAX} locks have been ended, which is the limit; end all at once"
+    )]
+    TooManyEndedWaits,
 }
 
 /// The lock service.
@@ -167,6 +194,8 @@ pub struct Locks {
     clients: BTreeMap<(ClientId, String), u64>,
     /// Claims at the front of their queue that are waiting out an earlier timeline's leases.
     delayed: BTreeSet<u64>,
+    #[serde(default)]
+    history: History,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -182,6 +211,8 @@ impl Service for Locks {
     type Reply = Reply;
     type Event = Event;
 
+    const VERSION: u32 = 2;
+
     fn classify(request: &Request) -> Class {
         if matches!(request, Request::List { .. }) {
             Class::Read
@@ -191,6 +222,7 @@ impl Service for Locks {
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_, Event>) -> Reply {
+        self.history.follow_timeline(context);
         if let Request::Claim { name, .. } | Request::Renew { name } | Request::Release { name } =
             &request
         {
@@ -218,13 +250,19 @@ impl Service for Locks {
                 None => Reply::NotClaimed,
             },
             Request::List { after } => self.list(after),
+            Request::EndWait { name } => self
+                .end_wait(name.as_deref(), context)
+                .unwrap_or_else(Reply::Refused),
         }
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Reply {
         match request {
             Request::List { after } => self.list(after),
-            Request::Claim { .. } | Request::Renew { .. } | Request::Release { .. } => {
+            Request::Claim { .. }
+            | Request::Renew { .. }
+            | Request::Release { .. }
+            | Request::EndWait { .. } => {
                 unreachable!("`classify` makes these requests writes")
             }
         }
@@ -243,8 +281,25 @@ impl Service for Locks {
         );
     }
 
+    fn upgraded(&mut self, from: u32, context: &mut Context<'_, Event>) {
+        if from >= 2 || context.version() < 2 {
+            return;
+        }
+
+        // Version 1 knew only the leases of its claims, some of which may be from a backup.
+        let first_token = context.timeline().first_token();
+        for (_, claim) in self.claims.range(..first_token) {
+            self.history.record(&claim.name, claim.lease, context);
+        }
+        self.history.follow_timeline(context);
+        for (_, claim) in self.claims.range(first_token..) {
+            self.history.record(&claim.name, claim.lease, context);
+        }
+    }
+
     /// Ends a claim's delay or its lease, whichever the timer was set for.
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
+        self.history.follow_timeline(context);
         if self.delayed.contains(&token) {
             self.grant(token, context);
         } else {
@@ -258,6 +313,7 @@ impl Service for Locks {
         reason: SessionEnd,
         context: &mut Context<'_, Event>,
     ) {
+        self.history.follow_timeline(context);
         let client_keys = (client, String::new())..(ClientId(client.0 + 1), String::new());
         let tokens: Vec<u64> = self
             .clients
@@ -298,6 +354,7 @@ impl Locks {
             && self.clients.len() == self.claims.len()
             && self.queues.values().all(|queue| !queue.is_empty())
             && self.delayed.iter().all(is_first_claim)
+            && self.history.len() <= HISTORY_MAX
     }
 
     /// Ends the lock's lease or delay if its timer is late. Otherwise a holder could renew an
@@ -333,19 +390,21 @@ impl Locks {
             if let Some(claim) = self.claims.get_mut(&token) {
                 claim.lease = claim.lease.max(lease);
             }
+            self.history.record(&name, lease, context);
             return Ok(self.renew(token, context));
         }
 
         if !wait && self.queues.contains_key(&name) {
             return Ok(Reply::Busy);
         }
-        if !wait && let Some(left) = remaining_delay(lease, context) {
+        if !wait && let Some(left) = self.history.remaining_delay(&name, lease, context) {
             return Ok(Reply::TooEarly { left });
         }
         if self.claims.len() >= CLAIMS_MAX {
             return Err(Refusal::Full);
         }
 
+        self.history.record(&name, lease, context);
         let token = context.token();
         self.queues.entry(name.clone()).or_default().insert(token);
         self.clients.insert((client, name.clone()), token);
@@ -363,6 +422,48 @@ impl Locks {
         Ok(self.renew(token, context))
     }
 
+    /// Ends the wait for an earlier timeline's leases, for the lock `name` or for all locks.
+    fn end_wait(
+        &mut self,
+        name: Option<&str>,
+        context: &mut Context<'_, Event>,
+    ) -> Result<Reply, Refusal> {
+        if !context.is_operator() {
+            return Err(Refusal::NotOperator);
+        }
+        if name.is_some_and(|name| name.len() > NAME_MAX) {
+            return Err(Refusal::NameTooLong);
+        }
+        if !self.history.end_wait(name) {
+            return Err(Refusal::TooManyEndedWaits);
+        }
+
+        let first_token = context.timeline().first_token();
+        let is_affected = |token: &u64| {
+            (*token < first_token || self.delayed.contains(token))
+                && name.is_none_or(|name| self.claims[token].name == name)
+        };
+        let tokens: Vec<u64> = self.claims.keys().copied().filter(is_affected).collect();
+
+        let mut granted = 0;
+        for token in tokens {
+            let name = self.claims[&token].name.clone();
+            if token < first_token {
+                self.remove(token, context);
+            } else {
+                self.grant(token, context);
+            }
+            let first = self.queues.get(&name).and_then(BTreeSet::first);
+            granted += u64::from(first.is_some_and(|first| *first >= first_token));
+        }
+        Ok(Reply::WaitEnded { granted })
+    }
+
+    fn remaining_delay(&self, token: u64, context: &QueryContext) -> Option<Duration> {
+        let ClaimRecord { name, lease, .. } = &self.claims[&token];
+        self.history.remaining_delay(name, *lease, context)
+    }
+
     fn find_token(&self, name: String, context: &QueryContext) -> Option<u64> {
         self.clients.get(&(context.client()?, name)).copied()
     }
@@ -378,7 +479,7 @@ impl Locks {
     /// Delays the first claim in a queue while an earlier timeline's leases may be valid. Otherwise
     /// the claim now holds the lock, and the caller must start its lease.
     fn update_delay(&mut self, token: u64, context: &mut Context<'_, Event>) {
-        if let Some(left) = remaining_delay(self.claims[&token].lease, context) {
+        if let Some(left) = self.remaining_delay(token, context) {
             self.delayed.insert(token);
             set_timer(token, context.now() + left, context);
         } else {
@@ -400,7 +501,7 @@ impl Locks {
     fn renew(&self, token: u64, context: &mut Context<'_, Event>) -> Reply {
         let lease = self.claims[&token].lease;
         if !self.is_holder(token) {
-            return match remaining_delay(lease, context) {
+            return match self.remaining_delay(token, context) {
                 Some(left) => Reply::Delayed { left },
                 None => Reply::Waiting,
             };
@@ -468,12 +569,6 @@ impl Locks {
             waiting: queue.len() as u64 - 1,
         })
     }
-}
-
-fn remaining_delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
-    let free_at = context.timeline().earlier_leases_end(lease);
-    let left = free_at.since(context.now());
-    if left.is_zero() { None } else { Some(left) }
 }
 
 fn set_timer(token: u64, at: Instant, context: &mut Context<'_, Event>) {

@@ -5,18 +5,21 @@ use std::time::Duration;
 use hovercraft::Class;
 use hovercraft::Instant;
 use hovercraft::client::{Notification, Ticket};
-use hovercraft::service::{IntoStateMachine, decode, encode};
+use hovercraft::service::{IntoStateMachine, Typed, decode, encode};
+use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotInfo, SnapshotStore as _};
 use prerequisites::{is_full_sweep, sample};
 use r2p2::client::Outcome;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use simulator::world::ClockConfig;
+use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
+use simulator::world::{ClockConfig, Restoration};
 use simulator::{Latency, Party, World, WorldConfig};
 
 use super::*;
 
 const CLIENTS: usize = 5;
 const LEASE: Duration = LEASE_MIN;
+const LONG_LEASE: Duration = Duration::from_secs(6);
 /// How long faults are injected, and then how long each client has to get the lock twice.
 const PHASE: Duration = Duration::from_secs(20);
 
@@ -57,9 +60,49 @@ fn the_lock_never_has_two_holders_and_no_waiting_client_is_forgotten() {
     }
 }
 
+/// One client uses a much longer lease than the others. It has no claim when the backup is taken,
+/// but holds the lock when the backup is restored, and doesn't hear of that.
+#[test]
+fn no_short_lease_overlaps_a_longer_one_that_a_restore_has_forgotten() {
+    for seed in sample(0..16, 2) {
+        let mut run = Run::new(seed);
+        run.actors[0] = Actor::new(LONG_LEASE);
+        run.active = 1;
+        run.advance_until(|run| run.actors[0].pending_release.is_some());
+        run.active = 0;
+        run.advance_until(|run| {
+            let is_free = |id| {
+                run.world
+                    .service::<Typed<Locks>>(id)
+                    .service
+                    .claims
+                    .is_empty()
+            };
+            (1..=3).all(is_free)
+        });
+        let backup = run.back_up();
+
+        run.active = 1;
+        run.advance_until(|run| run.actors[0].rounds == 2);
+        run.actors[0].release_at = Some(Instant::FAR_FUTURE);
+        for id in 1..=3 {
+            let network = &mut run.world.network_mut();
+            network.block(Party::Node(id), Party::Client(0));
+            network.block(Party::Client(0), Party::Node(id));
+        }
+        run.restore(backup);
+
+        run.active = CLIENTS;
+        run.advance_until(|run| run.last_holder.client != 0);
+        assert_eq!(run.actors[0].lost, 1, "seed {seed}");
+    }
+}
+
 struct Run {
     world: World,
     actors: Vec<Actor>,
+    /// How many of the actors run.
+    active: usize,
     rng: SmallRng,
     seed: u64,
     last_holder: Holder,
@@ -87,6 +130,7 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut config = WorldConfig::new(seed, 3);
         config.clients = CLIENTS;
+        config.operators = 1;
         config.node.durable = true;
         config.client.session_expiry = Some(LEASE);
         config.client.timeout = LEASE / 3;
@@ -100,17 +144,10 @@ impl Run {
         config.network.latency =
             Latency::jittered(Duration::from_micros(20), Duration::from_micros(500));
 
-        let actor = |_| Actor {
-            claim: new_claim(),
-            pending: None,
-            pending_release: None,
-            release_at: None,
-            rounds: 0,
-            lost: 0,
-        };
         Self {
             world: World::new(config, || Locks::default().into_state_machine()),
-            actors: (0..CLIENTS).map(actor).collect(),
+            actors: (0..CLIENTS).map(|_| Actor::new(LEASE)).collect(),
+            active: CLIENTS,
             rng: SmallRng::seed_from_u64(seed),
             seed,
             last_holder: Holder::default(),
@@ -172,6 +209,46 @@ impl Run {
         }
     }
 
+    fn back_up(&mut self) -> (MemorySnapshotStore, SnapshotInfo) {
+        let mut terminal = Terminal::new(Purpose::Members);
+        terminal.start(&mut self.world, "backup", None, async |operator| {
+            let mut store = MemorySnapshotStore::default();
+            let copied = operator
+                .backup(None, &mut store, UNLIMITED, &mut |_, _| {})
+                .await;
+            copied.map(|copied| (store, copied.info))
+        });
+        loop {
+            if let Some(result) = terminal.poll(&mut self.world) {
+                return result.unwrap();
+            }
+            self.world.run_for(Duration::from_millis(1));
+        }
+    }
+
+    fn restore(&mut self, (mut store, info): (MemorySnapshotStore, SnapshotInfo)) {
+        let lost = self.world.node(1).unwrap().cluster();
+        for id in 1..=3 {
+            self.world.node_mut(id).kill();
+        }
+        self.advance(Duration::from_millis(10), |_| false);
+
+        self.world.cluster_mut().begin_restore(lost, info.index);
+        for id in 1..=3 {
+            let backup = store.open(info.id).unwrap().unwrap();
+            self.world.disk_mut(id).discard_data();
+            let restoration = self.world.disk_mut(id).restore(&[1, 2, 3], backup, false);
+            assert!(matches!(restoration, Restoration::Complete(..)));
+            self.world.node_mut(id).start();
+        }
+    }
+
+    #[track_caller]
+    fn advance_until(&mut self, is_done: impl Fn(&Self) -> bool) {
+        self.advance(2 * PHASE, &is_done);
+        assert!(is_done(self), "seed {}: {:?}", self.seed, self.actors);
+    }
+
     fn advance(&mut self, time: Duration, is_done: impl Fn(&Self) -> bool) {
         let end = self.world.now() + time;
         loop {
@@ -185,7 +262,7 @@ impl Run {
     /// Steps every client, and checks that at most one relies on the lock.
     fn act(&mut self) {
         let mut holders = Vec::new();
-        for (number, actor) in self.actors.iter_mut().enumerate() {
+        for (number, actor) in self.actors[..self.active].iter_mut().enumerate() {
             let now = self.world.local_now(Party::Client(number));
             actor.act(now, &mut self.world, number, &mut self.rng);
             if let State::Held { token, until } = actor.claim.state()
@@ -218,11 +295,22 @@ impl Run {
 }
 
 impl Actor {
+    fn new(lease: Duration) -> Self {
+        Self {
+            claim: new_claim(lease),
+            pending: None,
+            pending_release: None,
+            release_at: None,
+            rounds: 0,
+            lost: 0,
+        }
+    }
+
     fn act(&mut self, now: Instant, world: &mut World, number: usize, rng: &mut SmallRng) {
         for (_, completion) in world.client_mut(number).take_completions() {
             if self.pending_release == Some(completion.ticket) {
                 self.pending_release = None;
-                self.claim = new_claim();
+                self.claim = new_claim(self.claim.lease());
             } else if self.pending == Some(completion.ticket) {
                 self.pending = None;
                 let reply = match completion.outcome {
@@ -276,12 +364,12 @@ impl Actor {
 
     /// Starts over with a new claim, ignoring any reply still due for the old one.
     fn end_round(&mut self) {
-        self.claim = new_claim();
+        self.claim = new_claim(self.claim.lease());
         self.pending = None;
         self.release_at = None;
     }
 }
 
-fn new_claim() -> Claim {
-    Claim::new("a".into(), String::new(), LEASE, true)
+fn new_claim(lease: Duration) -> Claim {
+    Claim::new("a".into(), String::new(), lease, true)
 }

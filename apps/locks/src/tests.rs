@@ -258,6 +258,153 @@ fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
 }
 
 #[test]
+fn a_restore_waits_for_the_longest_lease_that_the_lock_has_had() {
+    let mut group = Group::new();
+    group.use_once("a", 6 * LEASE);
+    group.use_once("a", LEASE);
+
+    // The second restore is from a backup of the restored cluster.
+    for _ in 0..2 {
+        group.begin_timeline();
+        assert_eq!(group.delay("a"), 6 * LEASE);
+        assert_eq!(group.delay("b"), LEASE_MIN);
+        group.sleep(LEASE);
+    }
+
+    let left = 5 * LEASE;
+    assert_eq!(group.call(1, claim("a")), Reply::Delayed { left });
+    group.sleep(left - Duration::from_nanos(1));
+    assert_eq!(group.messages(), []);
+    group.sleep(Duration::from_nanos(1));
+    assert!(matches!(group.messages()[..], [(1, Event::Granted { .. })]));
+}
+
+#[test]
+fn a_lease_of_the_current_timeline_delays_no_other_claim() {
+    let mut group = Group::new();
+    group.begin_timeline();
+    group.use_once("a", LEASE_MAX);
+    assert_eq!(group.delay("a"), LEASE_MIN);
+}
+
+#[test]
+fn beyond_the_limit_the_shorter_leases_apply_to_all_locks() {
+    let mut group = Group::new();
+    group.use_once("long", LEASE_MAX);
+    for number in 1..HISTORY_MAX {
+        group.use_once(&number.to_string(), LEASE);
+    }
+    group.begin_timeline();
+    assert_eq!(group.delay("unknown"), LEASE_MIN);
+
+    group.use_once("one more", LEASE / 2);
+    assert_eq!(group.locks().history.len(), 1);
+    group.begin_timeline();
+    assert_eq!(
+        ["long", "1", "one more", "unknown"].map(|name| group.delay(name)),
+        [LEASE_MAX, LEASE, LEASE, LEASE]
+    );
+}
+
+#[test]
+fn only_an_operator_ends_a_wait_and_only_for_this_timeline() {
+    let mut group = Group::new();
+    group.hold(1, "inherited");
+    group.call(2, claim("inherited"));
+    group.use_once("remembered", LEASE_MAX);
+    group.harness.set_lease_wait_s(3600);
+    group.begin_timeline();
+    for name in ["inherited", "remembered", "other"] {
+        group.call(3, claim(name));
+    }
+
+    let refused = group.call(3, Request::EndWait { name: None });
+    assert_eq!(refused, Reply::Refused(Refusal::NotOperator));
+    for (name, granted_name) in [
+        (Some("inherited"), "inherited"),
+        (Some("remembered"), "remembered"),
+        (None, "other"),
+    ] {
+        assert_eq!(group.messages(), []);
+        assert_eq!(group.end_wait(name), Reply::WaitEnded { granted: 1 });
+        let messages = group.messages();
+        assert!(
+            matches!(&messages[..], [(3, Event::Granted { name, .. })] if name == granted_name),
+            "{messages:?}"
+        );
+        assert!(group.locks().is_consistent());
+    }
+
+    assert_eq!(group.end_wait(None), Reply::WaitEnded { granted: 0 });
+    assert_eq!(group.call(4, claim("other")), Reply::Waiting);
+    group.hold(4, "new");
+    group.close(3, SessionEnd::Closed);
+    group.begin_timeline();
+    assert_eq!(group.delay("remembered"), LEASE_MAX);
+}
+
+#[test]
+fn the_number_of_ended_waits_is_limited() {
+    let mut group = Group::new();
+    let ended = Reply::WaitEnded { granted: 0 };
+    for number in 0..HISTORY_MAX {
+        assert_eq!(group.end_wait(Some(&number.to_string())), ended);
+    }
+    let refused = Reply::Refused(Refusal::TooManyEndedWaits);
+    assert_eq!(group.end_wait(Some("a")), refused);
+    for name in [Some("0"), None, Some("a")] {
+        assert_eq!(group.end_wait(name), ended);
+    }
+}
+
+/// Stands for the service's first version, with the same code.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(transparent)]
+struct FirstVersion(Locks);
+
+impl Service for FirstVersion {
+    type Request = Request;
+    type Reply = Reply;
+    type Event = Event;
+
+    fn classify(request: &Request) -> Class {
+        Locks::classify(request)
+    }
+
+    fn apply(&mut self, request: Request, context: &mut Context<'_, Event>) -> Reply {
+        self.0.apply(request, context)
+    }
+
+    fn query(&self, request: Request, context: &QueryContext) -> Reply {
+        self.0.query(request, context)
+    }
+}
+
+#[test]
+fn leases_are_remembered_from_the_switch_to_version_2() {
+    let mut harness = Harness::new(FirstVersion::default);
+    harness.advance(LEASE_MAX);
+    harness.call(&claim("ended")).unwrap();
+    harness.call(&release("ended")).unwrap();
+    harness.restore(&harness.backup());
+    harness.advance(LEASE_MIN);
+    let session = harness.connect();
+    let short = harness.call_from(session, &try_claim("ended", LEASE_MIN));
+    assert!(matches!(short, Ok(Reply::Held { .. })), "{short:?}");
+    harness.call_from(session, &claim("waiting")).unwrap();
+
+    let mut group = Group {
+        harness: harness.upgrade(Locks::default),
+        sessions: [(1, session)].into(),
+    };
+    group.close(1, SessionEnd::Closed);
+    assert_eq!(group.delay("waiting"), Duration::ZERO);
+    group.begin_timeline();
+    assert_eq!(group.delay("waiting"), LEASE);
+    assert_eq!(group.delay("ended"), LEASE_MIN);
+}
+
+#[test]
 fn claims_are_accepted_up_to_the_limits() {
     let mut group = Group::new();
     let mut call = |name: usize, owner: usize, lease| {
@@ -400,7 +547,8 @@ proptest! {
         for _ in 0..6 {
             group.sleep(LEASE);
         }
-        prop_assert_eq!(group.locks(), &Locks::default());
+        let history = group.locks().history.clone();
+        prop_assert_eq!(group.locks(), &Locks { history, ..Locks::default() });
     }
 }
 
@@ -448,6 +596,37 @@ impl Group {
         }
     }
 
+    /// Claims the lock with this lease, and releases it.
+    fn use_once(&mut self, name: &str, lease: Duration) {
+        let request = Request::Claim {
+            name: name.into(),
+            owner: String::new(),
+            lease,
+            wait: true,
+        };
+        self.call(0, request);
+        assert_eq!(self.call(0, release(name)), Reply::Released);
+    }
+
+    /// Returns how long the shortest lease would have to wait for a lock without claims.
+    fn delay(&mut self, name: &str) -> Duration {
+        match self.call(0, try_claim(name, LEASE_MIN)) {
+            Reply::TooEarly { left } => left,
+            _ => {
+                assert_eq!(self.call(0, release(name)), Reply::Released);
+                Duration::ZERO
+            }
+        }
+    }
+
+    fn end_wait(&mut self, name: Option<&str>) -> Reply {
+        let operator = self.harness.connect_as(Caller::default().operator());
+        let name = name.map(str::to_owned);
+        let reply = self.harness.call_from(operator, &Request::EndWait { name });
+        self.harness.close(operator);
+        reply.unwrap()
+    }
+
     fn close(&mut self, client: u64, reason: SessionEnd) {
         match (self.sessions.remove(&client), reason) {
             (None, _) => {}
@@ -483,6 +662,15 @@ fn claim(name: &str) -> Request {
         owner: String::new(),
         lease: LEASE,
         wait: true,
+    }
+}
+
+fn try_claim(name: &str, lease: Duration) -> Request {
+    Request::Claim {
+        name: name.into(),
+        owner: String::new(),
+        lease,
+        wait: false,
     }
 }
 

@@ -34,7 +34,10 @@ fn random_request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
         },
         40..55 => Request::Renew { name },
         55..80 => Request::Release { name },
-        80..90 => Request::List { after: None },
+        80..82 => Request::EndWait {
+            name: rng.random_ratio(3, 4).then_some(name),
+        },
+        82..90 => Request::List { after: None },
         _ => Request::List { after: Some(name) },
     }
 }
@@ -44,7 +47,7 @@ fn lock_name(request: Request) -> Option<String> {
         Request::Claim { name, .. } | Request::Renew { name } | Request::Release { name } => {
             Some(name)
         }
-        Request::List { .. } => None,
+        Request::List { .. } | Request::EndWait { .. } => None,
     }
 }
 
