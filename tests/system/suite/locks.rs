@@ -1,6 +1,7 @@
 //! `hovercraft lock` provides mutual exclusion between commands, even while nodes die.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use hovercraft_config::Durability;
@@ -302,6 +303,65 @@ fn the_lock_of_a_killed_process_is_free_after_its_lease() {
     lock(&up, &["--lease", "4", "a", "--", "true"]).good();
 }
 
+/// The command has one process in the background, and an orphan in another session.
+#[test]
+fn no_process_of_the_command_outlives_a_killed_or_stopped_holder() {
+    let up = Up::start(&["--app", "locks"]);
+    let scratch = Scratch::new();
+    lock(&up, &["--end-wait", "--all"]).good();
+    for victim in ["holder", "group", "keeper", "stopped"] {
+        let files = ["keeper", "child", "orphan"].map(|it| scratch.path(&format!("{victim}-{it}")));
+        let script = "echo $PPID > \"$0\"; sleep 1000 & echo $! > \"$1\"; (setsid sh -c 'echo $$ > \
+                      \"$0\"; exec sleep 1000' \"$2\" &); wait";
+        // Only the stopped holder may have to wait for the end of its lease.
+        let lease = if victim == "stopped" { "4" } else { "3600" };
+        let mut holder = command(&up, &["--lease", lease, victim, "--", "sh", "-c", script])
+            .args(&files)
+            .process_group(0)
+            .spawn()
+            .expect("the process can be started");
+        let pids = files.map(|file| read_pid(&file));
+
+        assert!(match victim {
+            "holder" => signal(holder.id(), libc::SIGKILL),
+            "group" => signal(holder.id().wrapping_neg(), libc::SIGKILL),
+            "keeper" => signal(pids[0], libc::SIGKILL),
+            _ => signal(holder.id(), libc::SIGSTOP),
+        });
+        until("all processes have exited", || !pids.into_iter().any(alive));
+        signal(holder.id(), libc::SIGCONT);
+        let code = match victim {
+            "keeper" => Some(128 + libc::SIGKILL),
+            "stopped" => Some(125),
+            _ => None,
+        };
+        assert_eq!(wait(&mut holder).code(), code, "{victim}");
+    }
+}
+
+#[test]
+fn a_command_that_succeeds_can_leave_a_process_in_the_background() {
+    let up = Up::start(&["--app", "locks"]);
+    let scratch = Scratch::new();
+    let [go, done] = ["go", "done"].map(|name| scratch.path(name));
+    let script = "(until [ -e \"$0\" ]; do sleep 0.01; done; echo $$ > \"$1\") > /dev/null 2>&1 &";
+    lock(&up, &["--end-wait", "a"]).good();
+    lock(&up, &["a", "--", "sh", "-c", script, &go, &done]).good();
+    fs::write(&go, "").expect("the directory is writable");
+    read_pid(&done);
+}
+
+#[test]
+fn an_operator_ends_the_wait_of_one_lock() {
+    let up = Up::start(&["--app", "locks"]);
+    let try_lock = |name| lock(&up, &["--lease", "3600", "--wait", "0", name, "--", "true"]);
+    assert!(try_lock("a").bad(124).contains("--end-wait"));
+    lock(&up, &["--end-wait"]).bad(2);
+    lock(&up, &["--end-wait", "a"]).good();
+    try_lock("a").good();
+    try_lock("b").bad(124);
+}
+
 /// Restores the same backup twice, and then starts an empty cluster.
 #[test]
 #[ignore = "second tier"]
@@ -392,6 +452,11 @@ fn lock(up: &Up, args: &[&str]) -> Finished {
 
 /// Starts `hovercraft lock`.
 fn start(up: &Up, args: &[&str]) -> Child {
+    let child = command(up, args).spawn();
+    child.expect("the process can be started")
+}
+
+fn command(up: &Up, args: &[&str]) -> Command {
     let mut command = Command::new(program());
     command
         .arg("lock")
@@ -399,7 +464,7 @@ fn start(up: &Up, args: &[&str]) -> Child {
         .arg(up.config_path())
         .args(args)
         .stdin(Stdio::null());
-    command.spawn().expect("the process can be started")
+    command
 }
 
 #[track_caller]

@@ -1,12 +1,15 @@
 //! `hovercraft lock`: runs a command while holding a distributed lock.
 
 mod command;
+mod keeper;
+mod signals;
 
 use std::ffi::OsString;
 use std::io;
+use std::os::fd::RawFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use hovercraft::Instant;
@@ -14,12 +17,11 @@ use hovercraft::client::{
     CallError, CallErrorKind, Client, ClientOptions, LastError, Notification, PipelinedClient,
 };
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
-use hovercraft_commands::command::{Table, is_ignored};
-use hovercraft_locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
+use hovercraft_commands::command::Table;
+use hovercraft_locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Refusal, Reply, Request, State};
 use libc::c_int;
-use r2p2_udp::{Clock, Waker};
-use signal_hook::consts::{FORBIDDEN, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
-use signal_hook::iterator::Signals;
+use r2p2_udp::Clock;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 use self::command::RunningCommand;
 
@@ -30,17 +32,17 @@ use self::command::RunningCommand;
 ///
 /// If the cluster doesn't hear from this process for a whole lease, it passes the lock on. So if
 /// the lease cannot be renewed, all of COMMAND's processes get SIGTERM when a quarter of it is
-/// left, and SIGKILL when a twentieth is left.
+/// left, and SIGKILL when a twentieth is left. They are also killed if this process is killed with
+/// `kill -9`, or is stopped or suspended until the lease ends.
 ///
-/// Two commands can still overlap if a machine is suspended, if a clock drifts by more than 1%
-/// during a lease, or if this process is killed with `kill -9` after COMMAND has started other
-/// processes. To guard against that, pass the fencing token in HOVERCRAFT_LOCK_TOKEN to the
-/// protected resource. Each holder gets a larger token than the last, so the resource can reject
-/// stale ones.
+/// Two commands can still overlap for a moment after a machine resumes, or if a clock drifts by
+/// more than 1% during a lease. To guard against that, pass the fencing token in
+/// HOVERCRAFT_LOCK_TOKEN to the protected resource. Each holder gets a larger token than the last,
+/// so the resource can reject stale ones.
 ///
-/// A cluster that has started empty, or was restored or recovered, may have forgotten a holder, so
-/// it grants no lock for the first --lease seconds. Tokens still increase. If processes use
-/// different leases for the same lock, set `timing.lease_wait_s` to the longest.
+/// A cluster that has started empty, or was restored or recovered, may have forgotten a holder. So
+/// it grants no lock until --lease seconds have passed, and the longest lease that its data knows
+/// for that lock, and `timing.lease_wait_s`. Tokens still increase.
 ///
 /// Waiting for the lock fails once the cluster has been silent for a whole lease and at least 10
 /// seconds (`client.operation_timeout_ms`).
@@ -56,7 +58,8 @@ use self::command::RunningCommand;
                   lost or the cluster does not answer, 127 COMMAND cannot be \
                   started.\n\nExamples:\n  hovercraft lock backup -- tar cf /nfs/backup.tar \
                   /home\n  hovercraft lock --wait 0 nightly -- ./report.sh      do nothing if it \
-                  runs elsewhere\n  hovercraft lock --list"
+                  runs elsewhere\n  hovercraft lock --list\n  hovercraft lock --end-wait \
+                  backup"
 )]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -70,11 +73,22 @@ pub(crate) struct Args {
     /// List the held locks and their owners instead of running a command.
     #[arg(long, conflicts_with_all = ["name", "command"])]
     list: bool,
+    /// End the wait after a restore, a recovery or an empty start, for the lock NAME.
+    ///
+    /// First make sure that no earlier holder is still running. Needs operator permission.
+    #[arg(long, conflicts_with_all = ["list", "command", "lease", "wait"])]
+    end_wait: bool,
+    /// With --end-wait: end the wait for all locks.
+    #[arg(long, requires = "end_wait", conflicts_with_all = ["name", "list", "command"])]
+    all: bool,
+    /// Runs as the keeper of another `lock` process, with this socket.
+    #[arg(long, hide = true, requires = "command")]
+    keeper: Option<RawFd>,
     /// Name of the lock, which exists only while it's held.
-    #[arg(required_unless_present = "list")]
+    #[arg(required_unless_present_any = ["list", "all", "keeper"])]
     name: Option<String>,
     /// The command to run, with its arguments.
-    #[arg(last = true, required_unless_present = "list", value_name = "COMMAND")]
+    #[arg(last = true, required_unless_present_any = ["list", "end_wait"], value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
@@ -115,7 +129,13 @@ fn parse_lease(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
-    if !args.list {
+    if let Some(socket) = args.keeper {
+        keeper::run(socket, &args.command)
+            .map_err(|error| Failure::new(format!("cannot watch the command: {error}")))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    if !args.command.is_empty() {
         hovercraft_platform::child::adopt_orphans().map_err(|error| {
             Failure::usage(format!("cannot run a command under a lock: {error}"))
                 .means("The command's processes could keep running after the lock is lost.")
@@ -135,6 +155,9 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         ..config.client_options().without_bypass()
     };
 
+    if args.end_wait {
+        return end_wait(&options, args.name);
+    }
     let name = match args.name {
         Some(name) if !args.list => name,
         _ => return list_locks(&options),
@@ -225,7 +248,7 @@ struct Holder {
 impl Holder {
     fn connect(options: &ClientOptions, claim: Claim) -> Result<Self, Failure> {
         let client = PipelinedClient::connect(options)?;
-        let signals = receive_signals(client.waker())
+        let signals = signals::receive(client.waker())
             .map_err(|error| Failure::new(format!("cannot handle signals: {error}")))?;
         Ok(Self {
             silent_since: Some(client.now()),
@@ -245,11 +268,12 @@ impl Holder {
             WaitOutcome::Interrupted { signal } => return Ok(ExitStatus::from_raw(signal)),
         };
 
-        let mut command = RunningCommand::start(argv, token).map_err(|error| Abort {
+        let lease = self.lease_end().since(self.client.now());
+        let mut command = RunningCommand::start(argv, token, lease).map_err(|error| Abort {
             code: EXIT_NOT_STARTED,
             failure: Failure::new(format!("cannot start {}: {error}", argv[0].display())),
         })?;
-        ignore_sent_faults();
+        signals::ignore_sent_faults();
         // Log on another thread, so that a blocked stderr can't delay signalling the command.
         hovercraft_control::log_output::start();
 
@@ -257,6 +281,7 @@ impl Holder {
         if result.is_err() {
             command.kill();
         }
+        command.leave();
         result.map_err(Abort::from)
     }
 
@@ -305,10 +330,18 @@ impl Holder {
         }
     }
 
+    /// A lost lock counts as long expired.
+    fn lease_end(&self) -> Instant {
+        match self.claim.state() {
+            State::Held { until, .. } => until,
+            _ => Instant::ZERO,
+        }
+    }
+
     fn next_signal(&self) -> Option<c_int> {
         self.signals
             .try_iter()
-            .find(|signal| !HARMLESS_SIGNALS.contains(signal))
+            .find(|signal| !signals::HARMLESS.contains(signal))
     }
 
     /// Whether the service has replied and the session is known to be alive.
@@ -326,7 +359,10 @@ impl Holder {
                 "the lock is not free for another {:.1} s: {WHY_DELAYED}",
                 left.as_secs_f64()
             ))
-            .todo("Try again after that time, or use a longer --wait."),
+            .todo(
+                "Try again after that time, or use a longer --wait. If no earlier holder is \
+                 running, an operator can use `lock --end-wait`.",
+            ),
             None => Failure::new(
                 "the lock is not free: another process holds it, or asked for it first",
             ),
@@ -344,8 +380,14 @@ impl Holder {
         let mut sent_sigterm = false;
         let mut received_signal = false;
         let mut has_exited = false;
+        let mut expiry = self.lease_end();
 
         loop {
+            if self.lease_end() != expiry {
+                expiry = self.lease_end();
+                command.extend(expiry.since(self.client.now()));
+            }
+
             // Read the status first, because the signal that killed the command may still be
             // queued.
             let status = command.status();
@@ -366,7 +408,10 @@ impl Holder {
                 if !must_wait_for_children {
                     // A command that handles SIGTERM may report success for unfinished work.
                     return if sent_sigterm {
-                        Err(self.lock_lost_failure("stopped"))
+                        Err(self.lock_lost_failure("was stopped"))
+                    } else if self.client.now() >= expiry {
+                        // We were stopped or suspended, and can't tell when the command exited.
+                        Err(self.lock_lost_failure("may not have finished in time"))
                     } else {
                         Ok(status)
                     };
@@ -380,16 +425,11 @@ impl Holder {
                 has_exited = true;
             }
 
-            // A lost lock counts as long expired, so the command is killed at once.
-            let expiry = match self.claim.state() {
-                State::Held { until, .. } => until,
-                _ => Instant::ZERO,
-            };
             let terminate_at = expiry - lease / SIGTERM_LEASE_DIVISOR;
             let kill_at = expiry - lease / SIGKILL_LEASE_DIVISOR;
             let now = self.client.now();
             if now >= kill_at {
-                return Err(self.lock_lost_failure("killed"));
+                return Err(self.lock_lost_failure("was killed"));
             }
             if now >= terminate_at && !sent_sigterm {
                 tell("the lock's lease was not renewed: sending SIGTERM to the command");
@@ -408,8 +448,8 @@ impl Holder {
             LastError::Key(_) => "",
             _ => "\nA longer --lease survives longer outages.",
         };
-        Failure::new(format!("the lock was lost, and the command was {outcome}"))
-            .means("The cluster did not renew the lease in time, and will pass the lock on.")
+        Failure::new(format!("the lock was lost, and the command {outcome}"))
+            .means("The lease was not renewed in time, so the cluster will pass the lock on.")
             .todo(format!("Observed: {last_error}.{advice}"))
     }
 
@@ -488,60 +528,6 @@ impl Holder {
     }
 }
 
-const SIGNAL_MAX: c_int = 64;
-
-/// Signals that neither terminate this process nor need forwarding.
-const HARMLESS_SIGNALS: [c_int; 4] = [SIGCHLD, libc::SIGCONT, libc::SIGURG, libc::SIGWINCH];
-
-/// Hardware faults, which we don't catch because a handler must not return after a real one.
-const FAULT_SIGNALS: [c_int; 4] = [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
-
-/// Ignores [`FAULT_SIGNALS`] sent with `kill`; on Linux, a real fault still terminates this
-/// process. Call this after starting the command, which would otherwise inherit the disposition.
-fn ignore_sent_faults() {
-    if !cfg!(target_os = "linux") {
-        return;
-    }
-    for signal in FAULT_SIGNALS {
-        // SAFETY: no code runs when an ignored signal arrives.
-        unsafe { libc::signal(signal, libc::SIG_IGN) };
-    }
-}
-
-/// Spawns a thread that forwards signals to the returned channel and wakes the client. Job control
-/// signals are ignored from here on.
-fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
-    // A stopped command would silently keep the lock, and a stopped holder couldn't renew it.
-    for signal in [SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
-        // SAFETY: no code runs when an ignored signal arrives. The command inherits that.
-        unsafe { libc::signal(signal, libc::SIG_IGN) };
-    }
-
-    // Leave ignored signals alone, so that the command inherits them, as under `nohup`.
-    let mut signals = Signals::new([SIGCHLD])?;
-    let should_catch = |signal: &c_int| {
-        !FAULT_SIGNALS.contains(signal) && !FORBIDDEN.contains(signal) && !is_ignored(*signal)
-    };
-    for signal in (1..=SIGNAL_MAX).filter(should_catch) {
-        // Fails for numbers that don't exist or that libc reserves.
-        _ = signals.add_signal(signal);
-    }
-
-    let (sender, received) = mpsc::channel();
-    let forward = move || {
-        for signal in signals.forever() {
-            if sender.send(signal).is_err() {
-                return;
-            }
-            waker.wake();
-        }
-    };
-    std::thread::Builder::new()
-        .name("signals".to_owned())
-        .spawn(forward)?;
-    Ok(received)
-}
-
 /// Prints a table of all held locks, which are fetched page by page.
 fn list_locks(options: &ClientOptions) -> Result<ExitCode, Failure> {
     let mut client = Client::<Locks>::connect(options)?;
@@ -569,6 +555,35 @@ fn list_locks(options: &ClientOptions) -> Result<ExitCode, Failure> {
                 lock.waiting.to_string(),
             ]);
         }
+    }
+}
+
+/// Ends the wait for forgotten leases, for the lock `name` or for all locks.
+fn end_wait(options: &ClientOptions, name: Option<String>) -> Result<ExitCode, Failure> {
+    let subject = match &name {
+        Some(name) => format!("the lock {name:?} no longer waits"),
+        None => "no lock waits any longer".to_owned(),
+    };
+    let not_operator = || {
+        Failure::new(Refusal::NotOperator)
+            .todo("Use the cluster's key, or one from `hovercraft key client --operate`.")
+    };
+
+    match Client::<Locks>::connect(options)?.call(&Request::EndWait { name }) {
+        Ok(Reply::WaitEnded { granted }) => {
+            say(format_args!(
+                "{subject} for earlier holders; waiting claims granted: {granted}"
+            ));
+            Ok(ExitCode::SUCCESS)
+        }
+        Ok(Reply::Refused(Refusal::NotOperator)) => Err(not_operator()),
+        Ok(Reply::Refused(reason)) => Err(Failure::new(reason)),
+        Ok(_) => Err(wrong_service_failure()),
+        Err(error) if error.kind() == CallErrorKind::PermissionDenied => Err(not_operator()),
+        Err(error) if error.kind() == CallErrorKind::Refused => Err(Failure::from(error).todo(
+            "This needs version 2 of the `locks` service; see `hovercraft cluster upgrade`.",
+        )),
+        Err(error) => Err(explain_call_error(error)),
     }
 }
 
