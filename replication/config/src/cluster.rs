@@ -1303,6 +1303,7 @@ impl ClusterConfig {
             },
             reply_max: self.limits.reply_max,
             request_max: self.limits.request_max,
+            memory_bytes: self.limits.memory_budget(false) as u64,
             seed: u64::from(self.group).rotate_left(32),
             timeline: Timeline::default().with_lease_wait_s(self.timing.lease_wait_s),
             ..Settings::default()

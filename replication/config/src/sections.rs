@@ -126,7 +126,7 @@ impl LimitsSection {
     }
 
     /// A node's memory budget, in bytes.
-    fn memory_budget(&self, is_durable: bool) -> usize {
+    pub(super) fn memory_budget(&self, is_durable: bool) -> usize {
         // A durable node leaves the rest to the page cache, from which it can read its log again.
         let default_max = if is_durable {
             MEMORY_DEFAULT

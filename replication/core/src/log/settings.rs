@@ -29,8 +29,8 @@ pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 /// Upper bound on `timing.lease_wait_s` (30 days).
 pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
 
-/// The default room for idempotency keys in a cluster without disks, in bytes.
-pub const KEY_BUDGET_IN_MEMORY: u64 = 64 << 20;
+/// Upper bound on the default room for idempotency keys in memory, in bytes.
+const KEY_BUDGET_IN_MEMORY_MAX: u64 = 64 << 20;
 
 /// Upper bound on the default room for idempotency keys on disk, in bytes.
 const KEY_BUDGET_ON_DISK_MAX: u64 = 1 << 30;
@@ -97,6 +97,8 @@ pub struct Settings {
     pub quota: Quota,
     /// The operator's [budget](Self::key_budget) for idempotency keys, or 0 for the default.
     pub idempotency_bytes_max: u64,
+    /// The memory budget of the leader that activated the version or format, in bytes, or 0 if unknown.
+    pub memory_bytes: u64,
 }
 
 /// The parts of an entry that an operator has excluded from execution: single operations, a timer,
@@ -174,6 +176,7 @@ impl Default for Settings {
             timeline: Timeline::default(),
             quota: Quota::default(),
             idempotency_bytes_max: 0,
+            memory_bytes: 0,
         }
     }
 }
@@ -196,11 +199,12 @@ impl Settings {
         if self.service.format() < Format::SECOND {
             return None;
         }
-        NonZeroU64::new(match (self.idempotency_bytes_max, self.quota.derived) {
-            (0, None) => KEY_BUDGET_IN_MEMORY,
-            (0, Some(capacity)) => (capacity / 8).clamp(1, KEY_BUDGET_ON_DISK_MAX),
-            (explicit, _) => explicit,
-        })
+        let default = match (self.quota.derived, self.memory_bytes) {
+            (Some(capacity), _) => (capacity / 8).clamp(1, KEY_BUDGET_ON_DISK_MAX),
+            (None, 0) => KEY_BUDGET_IN_MEMORY_MAX,
+            (None, memory) => (memory / 8).clamp(1, KEY_BUDGET_IN_MEMORY_MAX),
+        };
+        NonZeroU64::new(self.idempotency_bytes_max).or(NonZeroU64::new(default))
     }
 
     /// The quota of the service's own tables, whose default leaves room for the idempotency keys.
@@ -274,6 +278,7 @@ impl Settings {
             explicit_quota: self.quota.explicit,
             derived_quota: self.quota.derived,
             idempotency_bytes_max: self.idempotency_bytes_max,
+            memory_bytes: self.memory_bytes,
         };
         let bytes = message.encode_to_vec();
 
@@ -332,6 +337,7 @@ impl Settings {
                 derived: message.derived_quota,
             },
             idempotency_bytes_max: message.idempotency_bytes_max,
+            memory_bytes: message.memory_bytes,
             timeline: Timeline::from_numbers([
                 message.first_index,
                 message.first_token,
@@ -638,9 +644,11 @@ struct SettingsMessage {
     explicit_quota: Option<u64>,
     #[prost(uint64, optional, tag = "41")]
     derived_quota: Option<u64>,
-    /// Since format 2.
+    /// Since format 2, like the next field.
     #[prost(uint64, tag = "42")]
     idempotency_bytes_max: u64,
+    #[prost(uint64, tag = "43")]
+    memory_bytes: u64,
 }
 
 #[cfg(test)]
@@ -777,6 +785,13 @@ mod tests {
         let budgets = [None, Some(64 << 20), Some(1 << 40)]
             .map(|derived| with(Format::SECOND, derived).key_budget().unwrap().get());
         assert_eq!(budgets, [64 << 20, 8 << 20, 1 << 30]);
+
+        let container = Settings {
+            memory_bytes: 256 << 20,
+            ..with(Format::SECOND, None)
+        };
+        assert_eq!(Settings::parse(&container.emit()), Some(container.clone()));
+        assert_eq!(container.key_budget(), NonZeroU64::new(32 << 20));
 
         let explicit = with(Format::SECOND, Some(800)).with_value(NAME, 5).unwrap();
         assert_eq!(Settings::parse(&explicit.emit()), Some(explicit.clone()));

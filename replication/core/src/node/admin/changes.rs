@@ -574,6 +574,7 @@ impl ChangePlanner<'_> {
 
         let version_since = self.raft().log().last() + 1;
         self.propose_settings(&Settings {
+            memory_bytes: self.memory_bytes_in(service.format()),
             service,
             version_since,
             is_upgrade_held: false,
@@ -890,7 +891,17 @@ impl ChangePlanner<'_> {
             service,
             reply_max: limits.reply_max,
             request_max: limits.request_max,
+            memory_bytes: self.memory_bytes_in(format),
             ..self.config.settings.clone()
+        }
+    }
+
+    /// A build of format 1 would drop this setting, and so hash other settings than its peers.
+    fn memory_bytes_in(&self, format: Format) -> u64 {
+        if format >= Format::SECOND {
+            self.config.settings.memory_bytes
+        } else {
+            0
         }
     }
 }
