@@ -6,6 +6,7 @@ use std::time::Duration;
 use hovercraft_core::applier::ApplierConfig;
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::{GroupId, MemberId, NodeId};
+use hovercraft_core::log::key_budget::KeyBudget;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::membership::Membership;
 use hovercraft_core::requests::repliers::ReplierChoice;
@@ -102,7 +103,7 @@ section! {
         /// `hovercraft-<uid>/group-<group>` in the system's temporary directory.
         pub runtime_dir: Option<PathBuf> = None;
         /// Whether a node runs its network I/O and its service on one thread or two. `auto` uses
-        /// two if the machine has at least 4 cores. A durable node with tables always uses two.
+        /// two if the machine has at least 4 cores. A durable node that starts with tables uses two.
         pub threads: Threads = Threads::default();
         /// Maximum number of worker threads for slow reads, and for the requests of a
         /// partitioned service. Workers start on demand. Defaults to the number of cores minus
@@ -1303,7 +1304,7 @@ impl ClusterConfig {
             },
             reply_max: self.limits.reply_max,
             request_max: self.limits.request_max,
-            memory_bytes: self.limits.memory_budget(false) as u64,
+            keys: KeyBudget::in_memory(self.limits.memory_budget(false) as u64),
             seed: u64::from(self.group).rotate_left(32),
             timeline: Timeline::default().with_lease_wait_s(self.timing.lease_wait_s),
             ..Settings::default()

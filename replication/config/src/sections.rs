@@ -4,6 +4,7 @@ use std::time::Duration;
 use hovercraft_core::applier::message_bytes_max;
 use hovercraft_core::config::{Limits, SnapshotLimits, Timing};
 use hovercraft_core::log::Retention;
+use hovercraft_core::log::key_budget::KeyBudget;
 use hovercraft_core::log::settings::{LEASE_WAIT_S_MAX, Settings};
 use hovercraft_core::requests::unordered::UnorderedLimits;
 use hovercraft_core::service::KEY_BYTES_MAX;
@@ -149,7 +150,13 @@ impl LimitsSection {
             self.reply_max,
         );
         let memory = self.memory_budget(is_durable);
-        let available = memory.saturating_sub(MEMORY_FIXED + 2 * replicated);
+        // On disk, the keys are in tables. In memory they take about twice what they count.
+        let keys = if is_durable {
+            0
+        } else {
+            2 * KeyBudget::in_memory(memory as u64).derived as usize
+        };
+        let available = memory.saturating_sub(MEMORY_FIXED + 2 * replicated + keys);
         (2 * available).clamp(MEMORY_MIN, memory)
     }
 

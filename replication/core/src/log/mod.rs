@@ -15,6 +15,7 @@ pub mod clock;
 mod config_history;
 mod credential;
 pub mod entry;
+pub mod key_budget;
 pub mod quota;
 pub(crate) mod read_cache;
 pub(crate) mod request_index;

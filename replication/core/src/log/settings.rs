@@ -11,6 +11,7 @@ use r2p2::wire::{BUNDLE_MAX, ClientKey, KeyEpochs, SessionTerms};
 
 use crate::Format;
 use crate::id::{ClusterId, LogIndex};
+use crate::log::key_budget::KeyBudget;
 use crate::log::quota::Quota;
 pub use crate::log::revocation::Revocation;
 use crate::log::tick_entry::TickEntry;
@@ -28,12 +29,6 @@ pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
 /// Upper bound on `timing.lease_wait_s` (30 days).
 pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
-
-/// Upper bound on the default room for idempotency keys in memory, in bytes.
-const KEY_BUDGET_IN_MEMORY_MAX: u64 = 64 << 20;
-
-/// Upper bound on the default room for idempotency keys on disk, in bytes.
-const KEY_BUDGET_ON_DISK_MAX: u64 = 1 << 30;
 
 /// Memory overhead of a cached reply, in bytes.
 pub const REPLY_OVERHEAD: usize = 128;
@@ -95,10 +90,8 @@ pub struct Settings {
     pub timeline: Timeline,
     /// Limit on the size of the tables, before [deducting](Self::table_quota) the room for keys.
     pub quota: Quota,
-    /// The operator's [budget](Self::key_budget) for idempotency keys, or 0 for the default.
-    pub idempotency_bytes_max: u64,
-    /// The memory budget of the leader that activated the version or format, in bytes, or 0 if unknown.
-    pub memory_bytes: u64,
+    /// The room for idempotency keys. Always the default in format 1.
+    pub keys: KeyBudget,
 }
 
 /// The parts of an entry that an operator has excluded from execution: single operations, a timer,
@@ -175,8 +168,7 @@ impl Default for Settings {
             obsolete_revoked: Vec::new(),
             timeline: Timeline::default(),
             quota: Quota::default(),
-            idempotency_bytes_max: 0,
-            memory_bytes: 0,
+            keys: KeyBudget::default(),
         }
     }
 }
@@ -199,12 +191,7 @@ impl Settings {
         if self.service.format() < Format::SECOND {
             return None;
         }
-        let default = match (self.quota.derived, self.memory_bytes) {
-            (Some(capacity), _) => (capacity / 8).clamp(1, KEY_BUDGET_ON_DISK_MAX),
-            (None, 0) => KEY_BUDGET_IN_MEMORY_MAX,
-            (None, memory) => (memory / 8).clamp(1, KEY_BUDGET_IN_MEMORY_MAX),
-        };
-        NonZeroU64::new(self.idempotency_bytes_max).or(NonZeroU64::new(default))
+        Some(self.keys.bytes())
     }
 
     /// The quota of the service's own tables, whose default leaves room for the idempotency keys.
@@ -277,8 +264,8 @@ impl Settings {
             lease_wait_s,
             explicit_quota: self.quota.explicit,
             derived_quota: self.quota.derived,
-            idempotency_bytes_max: self.idempotency_bytes_max,
-            memory_bytes: self.memory_bytes,
+            explicit_key_budget: self.keys.explicit,
+            derived_key_budget: self.keys.derived,
         };
         let bytes = message.encode_to_vec();
 
@@ -336,8 +323,10 @@ impl Settings {
                 explicit: message.explicit_quota,
                 derived: message.derived_quota,
             },
-            idempotency_bytes_max: message.idempotency_bytes_max,
-            memory_bytes: message.memory_bytes,
+            keys: KeyBudget {
+                explicit: message.explicit_key_budget,
+                derived: message.derived_key_budget,
+            },
             timeline: Timeline::from_numbers([
                 message.first_index,
                 message.first_token,
@@ -378,7 +367,7 @@ impl Settings {
             return Err(SettingError::Fixed { name });
         }
         // A build of format 1 would drop the field, and so hash other settings than its peers.
-        if next.idempotency_bytes_max != 0 && self.service.format() < Format::SECOND {
+        if next.keys.explicit != 0 && self.service.format() < Format::SECOND {
             return Err(SettingError::NeedsUpgrade { name });
         }
         if !(min..=max).contains(&value) {
@@ -564,8 +553,8 @@ const KEYS: [Key; 8] = [
         name: "limits.idempotency_bytes_max",
         min: 0,
         max: 1 << 44,
-        get: |settings| settings.idempotency_bytes_max,
-        set: |settings, value| settings.idempotency_bytes_max = value,
+        get: |settings| settings.keys.explicit,
+        set: |settings, value| settings.keys.explicit = value,
     },
     Key {
         name: "timing.session_expiry_s",
@@ -646,9 +635,9 @@ struct SettingsMessage {
     derived_quota: Option<u64>,
     /// Since format 2, like the next field.
     #[prost(uint64, tag = "42")]
-    idempotency_bytes_max: u64,
+    explicit_key_budget: u64,
     #[prost(uint64, tag = "43")]
-    memory_bytes: u64,
+    derived_key_budget: u64,
 }
 
 #[cfg(test)]
@@ -766,37 +755,22 @@ mod tests {
     #[test]
     fn the_budget_for_keys_starts_with_format_2() {
         const NAME: &str = "limits.idempotency_bytes_max";
-        let with = |format, derived| Settings {
+        let with = |format| Settings {
             service: Arc::new(sample().service.with_format(format)),
-            quota: Quota {
-                explicit: None,
-                derived,
-            },
             ..sample()
         };
 
-        let first = with(Format::FIRST, None);
-        assert_eq!(first.key_budget(), None);
+        assert_eq!(with(Format::FIRST).key_budget(), None);
         assert_eq!(
-            first.with_value(NAME, 1),
+            with(Format::FIRST).with_value(NAME, 1),
             Err(SettingError::NeedsUpgrade { name: NAME })
         );
 
-        let budgets = [None, Some(64 << 20), Some(1 << 40)]
-            .map(|derived| with(Format::SECOND, derived).key_budget().unwrap().get());
-        assert_eq!(budgets, [64 << 20, 8 << 20, 1 << 30]);
-
-        let container = Settings {
-            memory_bytes: 256 << 20,
-            ..with(Format::SECOND, None)
-        };
-        assert_eq!(Settings::parse(&container.emit()), Some(container.clone()));
-        assert_eq!(container.key_budget(), NonZeroU64::new(32 << 20));
-
-        let explicit = with(Format::SECOND, Some(800)).with_value(NAME, 5).unwrap();
-        assert_eq!(Settings::parse(&explicit.emit()), Some(explicit.clone()));
-        assert_eq!(explicit.key_budget(), NonZeroU64::new(5));
-        assert_eq!(explicit.table_quota().bytes(), 800, "no typed service");
+        let mut second = with(Format::SECOND).with_value(NAME, 5).unwrap();
+        second.keys.derived = 7;
+        assert_eq!(Settings::parse(&second.emit()), Some(second.clone()));
+        assert_eq!(second.key_budget(), NonZeroU64::new(5));
+        assert_eq!(second.table_quota(), second.quota, "no typed service");
     }
 
     #[test]

@@ -125,7 +125,7 @@ fn pick_setting(
         "limits.reply_max" => settings.reply_max = value as usize,
         "limits.sessions_max" => settings.sessions.sessions_max = value as usize,
         "limits.reply_cache_bytes_max" => settings.sessions.cache_bytes_max = value as usize,
-        "limits.idempotency_bytes_max" => settings.idempotency_bytes_max = value,
+        "limits.idempotency_bytes_max" => settings.keys.explicit = value,
         "timing.session_expiry_s" => {
             settings.sessions.session_expiry = std::time::Duration::from_secs(value)
         }

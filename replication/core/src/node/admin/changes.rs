@@ -20,6 +20,7 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind};
+use crate::log::key_budget::KeyBudget;
 use crate::log::quota::Quota;
 use crate::log::settings::{Settings, Skip};
 use crate::membership::{ChangeError, MemberRole, Membership, UNCLAIMED};
@@ -535,10 +536,9 @@ impl ChangePlanner<'_> {
 
         let (time, date) = time.initial_time(self.now, leader, self.raft(), self.execution)?;
 
-        // A backup may come from a cluster with different disks. Until ours are known, its keys
-        // must not be held to the far smaller budget of a cluster that has none.
-        let keeps_disks = next.quota.derived.is_some() && self.config.durable;
-        next.quota.derived = keeps_disks.then_some(Quota::WITHOUT_DISKS);
+        // A backup may come from a cluster with different disks. Its keys keep their budget until
+        // ours are known, so that none is forgotten in the meantime.
+        next.quota.derived = None;
         next.obsolete_revoked.clear();
 
         // The operator may have raised the lease wait after the backup was taken.
@@ -574,7 +574,8 @@ impl ChangePlanner<'_> {
 
         let version_since = self.raft().log().last() + 1;
         self.propose_settings(&Settings {
-            memory_bytes: self.memory_bytes_in(service.format()),
+            // Without this, the keys would briefly take the whole quota of a small disk.
+            keys: self.derive_key_budget(service.format(), current.quota, false),
             service,
             version_since,
             is_upgrade_held: false,
@@ -647,7 +648,7 @@ impl ChangePlanner<'_> {
         self.propose_settings(&next)
     }
 
-    /// Updates the default quota to match the voters' disk sizes.
+    /// Updates the default quota and the default room for idempotency keys to match the disks.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
         let followers = self.require_leader()?.followers();
         let disk_size = |voter| {
@@ -659,13 +660,36 @@ impl ChangePlanner<'_> {
         };
 
         let current = self.raft().settings();
-        let disk_sizes = self.raft().membership().incoming().map(disk_size);
-        match current.quota.derive_default(disk_sizes) {
-            Some(quota) => self.propose_settings(&Settings {
-                quota,
-                ..current.clone()
-            }),
-            None => Ok(Change::None),
+        let membership = self.raft().membership();
+        let quota = current
+            .quota
+            .derive_default(membership.incoming().map(disk_size))
+            .unwrap_or(current.quota);
+
+        let have_all_disks = membership.members.keys().all(|id| disk_size(*id).is_some());
+        let keys = self.derive_key_budget(current.service.format(), quota, have_all_disks);
+
+        if (quota, keys) == (current.quota, current.keys) {
+            return Ok(Change::None);
+        }
+        self.propose_settings(&Settings {
+            quota,
+            keys,
+            ..current.clone()
+        })
+    }
+
+    fn derive_key_budget(&self, format: Format, quota: Quota, have_all_disks: bool) -> KeyBudget {
+        let current = self.raft().settings().keys;
+        match quota.derived {
+            // A build of format 1 would drop the budget, and so hash other settings than its peers.
+            _ if format < Format::SECOND => current,
+            _ if !self.config.durable => KeyBudget {
+                derived: self.config.settings.keys.derived,
+                ..current
+            },
+            Some(capacity) => current.on_disks(capacity, have_all_disks),
+            None => current,
         }
     }
 
@@ -891,17 +915,8 @@ impl ChangePlanner<'_> {
             service,
             reply_max: limits.reply_max,
             request_max: limits.request_max,
-            memory_bytes: self.memory_bytes_in(format),
+            keys: self.derive_key_budget(format, Quota::default(), false),
             ..self.config.settings.clone()
-        }
-    }
-
-    /// A build of format 1 would drop this setting, and so hash other settings than its peers.
-    fn memory_bytes_in(&self, format: Format) -> u64 {
-        if format >= Format::SECOND {
-            self.config.settings.memory_bytes
-        } else {
-            0
         }
     }
 }
