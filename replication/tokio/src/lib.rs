@@ -345,6 +345,7 @@ impl<S: Interface> Stream for Subscription<S> {
             return Poll::Pending;
         };
 
+        queue.is_awaited_elsewhere = false;
         drop(state);
         Poll::Ready(Some(decode_event::<S>(event)))
     }

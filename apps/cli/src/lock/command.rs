@@ -5,9 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
-use std::time::Duration;
 
-use hovercraft_platform::machine::uptime_nanos;
 use hovercraft_platform::process::descendants;
 use libc::{c_int, pid_t};
 
@@ -25,13 +23,15 @@ pub(super) struct RunningCommand {
 }
 
 impl RunningCommand {
-    /// Spawns the command with the fencing `token` in its environment, for the `lease` that is
-    /// left.
+    /// Spawns the command with the fencing `token` in its environment, until the keeper's
+    /// `deadline` in [`uptime_nanos`](hovercraft_platform::machine::uptime_nanos).
     ///
     /// This process must [adopt orphans](hovercraft_platform::child::adopt_orphans), so that it
     /// can find them if the keeper is killed.
-    pub(super) fn start(argv: &[OsString], token: u64, lease: Duration) -> io::Result<Self> {
-        let (socket, keeper_socket) = UnixStream::pair()?;
+    pub(super) fn start(argv: &[OsString], token: u64, deadline: u64) -> io::Result<Self> {
+        let (mut socket, keeper_socket) = UnixStream::pair()?;
+        // Before the spawn, because this process could be stopped right after it.
+        socket.write_all(&deadline.to_ne_bytes())?;
         let keeper = keeper::command(argv, &keeper_socket)
             .env(TOKEN_ENV, token.to_string())
             .spawn()?;
@@ -42,7 +42,6 @@ impl RunningCommand {
             socket,
             exit_status: None,
         };
-        command.extend(lease);
         match command.receive() {
             Ok(0) => command.socket.set_nonblocking(true)?,
             Ok(errno) => return Err(io::Error::from_raw_os_error(errno)),
@@ -52,11 +51,10 @@ impl RunningCommand {
         Ok(command)
     }
 
-    /// Tells the keeper how much of the lease is left.
-    pub(super) fn extend(&mut self, lease: Duration) {
-        let end = uptime_nanos() + lease.as_nanos() as u64;
+    /// Moves the keeper's deadline.
+    pub(super) fn extend(&mut self, deadline: u64) {
         // The keeper may have exited, which `status` will report.
-        _ = self.socket.write_all(&end.to_ne_bytes());
+        _ = self.socket.write_all(&deadline.to_ne_bytes());
     }
 
     /// The command's exit status, once it has exited. Its descendants may still be running.

@@ -4,7 +4,8 @@
 //! The keeper is the command's parent and adopts its orphans, so it finds them all, whichever
 //! process group or session they have moved to. It talks to `lock` over a socket:
 //!
-//! - `lock` sends the end of the lease after each renewal, as nanoseconds of [`uptime_nanos`].
+//! - `lock` sends the keeper's deadline first, and after each renewal, as nanoseconds of
+//!   [`uptime_nanos`].
 //! - The keeper sends 0 or the `errno` of starting the command, and later its wait status.
 
 use std::ffi::OsString;
@@ -74,10 +75,13 @@ pub(super) fn run(fd: RawFd, argv: &[OsString]) -> io::Result<()> {
 /// Starts the command, and the thread that kills its processes once the lock is gone.
 fn start(socket: &UnixStream, argv: &[OsString]) -> io::Result<(pid_t, Tether)> {
     child::adopt_orphans()?;
-    let socket = socket.try_clone()?;
-    socket.set_read_timeout(Some(CHECK_INTERVAL))?;
+    let mut socket = socket.try_clone()?;
+    let deadline = receive_deadline(&mut socket)?;
+    if uptime_nanos() >= deadline {
+        return Err(io::Error::from_raw_os_error(libc::ETIMEDOUT));
+    }
     std::thread::Builder::new().spawn(move || {
-        wait_until_lock_is_gone(socket);
+        _ = wait_until_lock_is_gone(socket, deadline);
         kill_descendants();
     })?;
 
@@ -90,19 +94,25 @@ fn start(socket: &UnixStream, argv: &[OsString]) -> io::Result<(pid_t, Tether)> 
     Ok((command.id() as pid_t, tether))
 }
 
-/// Returns when the lease has ended, or `lock` has exited.
-fn wait_until_lock_is_gone(mut socket: UnixStream) {
-    let mut lease_end = u64::MAX;
+/// Returns at the last deadline that `lock` has sent, or with an error once `lock` has exited.
+fn wait_until_lock_is_gone(mut socket: UnixStream, mut deadline: u64) -> io::Result<()> {
     loop {
         // Read the clock first, so that a renewal that is already queued counts.
-        let has_ended = uptime_nanos() >= lease_end;
-        let mut message = [0; 8];
-        match socket.read_exact(&mut message) {
-            Ok(()) => lease_end = u64::from_ne_bytes(message),
-            Err(error) if error.kind() == ErrorKind::WouldBlock && !has_ended => {}
-            Err(_) => return,
+        let left = Duration::from_nanos(deadline.saturating_sub(uptime_nanos()));
+        socket.set_read_timeout(Some(left.clamp(Duration::from_micros(1), CHECK_INTERVAL)))?;
+        match receive_deadline(&mut socket) {
+            Ok(next) => deadline = next,
+            Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
+            Err(_) if left.is_zero() => return Ok(()),
+            Err(_) => {}
         }
     }
+}
+
+fn receive_deadline(socket: &mut UnixStream) -> io::Result<u64> {
+    let mut message = [0; 8];
+    socket.read_exact(&mut message)?;
+    Ok(u64::from_ne_bytes(message))
 }
 
 /// Repeats until the main thread has no children left and exits, because a process may have forked

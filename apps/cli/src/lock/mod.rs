@@ -19,6 +19,7 @@ use hovercraft::client::{
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
 use hovercraft_commands::command::Table;
 use hovercraft_locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Refusal, Reply, Request, State};
+use hovercraft_platform::machine::uptime_nanos;
 use libc::c_int;
 use r2p2_udp::Clock;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -268,8 +269,8 @@ impl Holder {
             WaitOutcome::Interrupted { signal } => return Ok(ExitStatus::from_raw(signal)),
         };
 
-        let lease = self.lease_end().since(self.client.now());
-        let mut command = RunningCommand::start(argv, token, lease).map_err(|error| Abort {
+        let deadline = self.keeper_deadline_in_uptime();
+        let mut command = RunningCommand::start(argv, token, deadline).map_err(|error| Abort {
             code: EXIT_NOT_STARTED,
             failure: Failure::new(format!("cannot start {}: {error}", argv[0].display())),
         })?;
@@ -338,6 +339,17 @@ impl Holder {
         }
     }
 
+    /// When the keeper kills the command: after we would have, but before the lock passes on.
+    fn keeper_deadline(&self) -> Instant {
+        self.lease_end() - self.claim.lease() / (2 * SIGKILL_LEASE_DIVISOR)
+    }
+
+    fn keeper_deadline_in_uptime(&self) -> u64 {
+        // In this order, a pause between the two readings can only make the deadline earlier.
+        let uptime = uptime_nanos();
+        uptime + self.keeper_deadline().since(self.client.now()).as_nanos() as u64
+    }
+
     fn next_signal(&self) -> Option<c_int> {
         self.signals
             .try_iter()
@@ -385,7 +397,7 @@ impl Holder {
         loop {
             if self.lease_end() != expiry {
                 expiry = self.lease_end();
-                command.extend(expiry.since(self.client.now()));
+                command.extend(self.keeper_deadline_in_uptime());
             }
 
             // Read the status first, because the signal that killed the command may still be
@@ -409,7 +421,7 @@ impl Holder {
                     // A command that handles SIGTERM may report success for unfinished work.
                     return if sent_sigterm {
                         Err(self.lock_lost_failure("was stopped"))
-                    } else if self.client.now() >= expiry {
+                    } else if self.client.now() >= self.keeper_deadline() {
                         // We were stopped or suspended, and can't tell when the command exited.
                         Err(self.lock_lost_failure("may not have finished in time"))
                     } else {

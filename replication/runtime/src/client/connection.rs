@@ -297,11 +297,15 @@ impl Connection {
     }
 
     fn sleep_until(&mut self, deadline: Instant) -> io::Result<Wake> {
-        let mut deadline = deadline.min(self.next_timer_at);
-        if self.options.session_expiry.is_some() {
-            deadline = deadline.min(self.clock.now() + LEASE_SLEEP_MAX);
-        }
+        let deadline = deadline.min(self.next_wakeup());
         self.link.datapath.inner_mut().wait(Some(deadline))
+    }
+
+    fn next_wakeup(&self) -> Instant {
+        match self.options.session_expiry {
+            Some(_) => self.next_timer_at.min(self.clock.now() + LEASE_SLEEP_MAX),
+            None => self.next_timer_at,
+        }
     }
 
     /// Returns the next event, if any. The next `flush` or `poll` acknowledges it.
@@ -404,7 +408,7 @@ impl Connection {
     /// Returns how soon an external event loop must call `poll`, even if nothing arrives.
     pub fn poll_after(&self) -> Duration {
         if self.completed.is_empty() && !self.link.origin.is_inherited() {
-            self.next_timer_at.since(self.clock.now())
+            self.next_wakeup().since(self.clock.now())
         } else {
             Duration::ZERO
         }
