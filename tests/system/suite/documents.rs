@@ -189,25 +189,28 @@ fn a_citation_ends_before_the_punctuation_that_follows_it() {
     assert_eq!(citations(text), ["docs/README.md", "docs/README.md#guide"]);
 }
 
+/// attacks.txt has a paragraph for each row of the page's tables: the attack, and then its tests.
 #[test]
 fn every_attack_in_the_table_of_attackers_names_its_tests() {
-    let document = read(&root().join("docs/operations/security.md"));
-    let tests = functions(&root());
-    let cells: Vec<_> = document
+    let page = read(&root().join("docs/operations/security.md"));
+    let attacks: Vec<&str> = page
         .lines()
-        .filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next())
+        .filter(|line| line.starts_with("| ") && !line.ends_with("| Because |"))
+        .filter_map(|row| row.rsplit("| ").nth(1))
+        .map(str::trim)
         .collect();
-    assert_eq!(cells.first(), Some(&"tests"));
-    for name in cells
-        .iter()
-        .filter(|cell| **cell != "tests")
-        .flat_map(|cell| cell.split(", "))
-    {
-        assert!(
-            name.len() > 2 && tests.contains(name.trim_matches('`')),
-            "there is no test '{name}'"
-        );
+
+    let list = read(&root().join("tests/system/suite/attacks.txt"));
+    let tests = functions(&root());
+    let mut listed = Vec::new();
+    for paragraph in list.split("\n\n") {
+        let (attack, names) = paragraph.split_once('\n').expect("an attack has a test");
+        for name in names.lines().map(str::trim) {
+            assert!(tests.contains(name), "there is no test '{name}'");
+        }
+        listed.push(attack);
     }
+    assert_eq!(attacks, listed);
 }
 
 #[test]

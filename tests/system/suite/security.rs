@@ -1,5 +1,5 @@
 //! Attacks on a running cluster by local processes without its key, and by clients with limited
-//! keys. docs/operations/security.md lists all attackers and their tests.
+//! keys. docs/operations/security.md lists all attackers, and attacks.txt their tests.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
