@@ -17,7 +17,7 @@ fn expiring_client() -> PacketProtector {
 
 /// Delivers a request in `session`, answering any challenge.
 fn send(client: &mut PacketProtector, node: &mut PacketProtector, session: u64) {
-    let (opened, _) = carry(client, CLIENT, node, &request(Some(session), b"watch"));
+    let (opened, _) = carry(client, CLIENT, node, &request(Some(session), b""));
     assert!(opened.is_some() || settle(client, node, NOW).len() == 1);
 }
 

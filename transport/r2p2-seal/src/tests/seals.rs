@@ -456,16 +456,21 @@ fn a_resumed_snapshot_repeats_no_key_stream() {
 
 #[test]
 fn a_client_opens_events() {
+    let mut node = node(1, 1, START);
+    let mut client = settled_client(5, &mut node);
     let extensions = Extensions {
+        session: Some(Session {
+            client: 7,
+            seq: 1,
+            first_unacked: 1,
+        }),
         key: ClientKey::of_reply(5, 1),
         ..Extensions::default()
     };
     let event = packet(MessageType::Event, extensions, b"changed");
-    let sealed = node(1, 1, START)
-        .seal(at(NOW), REQUESTS, CLIENT, &event, false)
-        .unwrap();
+    let sealed = node.seal(at(NOW), REQUESTS, CLIENT, &event, false).unwrap();
     assert_eq!(
-        open(&mut client(5), NOW, 0, node_address(1, REQUESTS), &sealed),
+        open(&mut client, NOW, 0, node_address(1, REQUESTS), &sealed),
         Some(event)
     );
 }
