@@ -442,15 +442,23 @@ impl Holder {
     }
 
     fn lock_lost_failure(&self, outcome: &str) -> Failure {
+        let failure = Failure::new(format!("the lock was lost, and the command {outcome}"))
+            .means("The lease was not renewed in time, so the cluster will pass the lock on.");
+        // The client's diagnosis would blame the cluster for a silence of our own.
+        if !self.last_request_failed && self.claim.state() != State::Lost {
+            return failure.todo(
+                "No renewal failed. Check whether this process was stopped or its machine \
+                 suspended.",
+            );
+        }
+
         let last_error = self.client.last_error();
         let advice = match last_error {
             // The refusal says what to do, and no lease would outlast it.
             LastError::Key(_) => "",
             _ => "\nA longer --lease survives longer outages.",
         };
-        Failure::new(format!("the lock was lost, and the command {outcome}"))
-            .means("The lease was not renewed in time, so the cluster will pass the lock on.")
-            .todo(format!("Observed: {last_error}.{advice}"))
+        failure.todo(format!("Observed: {last_error}.{advice}"))
     }
 
     /// Sends the claim's next request, if any, then waits until `deadline` for a reply, event or
