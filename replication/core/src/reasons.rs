@@ -63,7 +63,7 @@ pub enum CallErrorKind {
     /// No reply arrived in time, or a local read didn't reach its position. May have been executed
     /// if it was sent.
     Timeout,
-    /// The call was cancelled, or the client's socket failed, or the operation was inherited through
+    /// The call was cancelled, the client's socket failed, or the operation was inherited through
     /// `fork`. May have been executed if it was sent.
     Cancelled,
     /// The client's session expired; the next call opens a new one. May have been executed.
