@@ -14,7 +14,8 @@ use crate::service::schema::{Rules, Schema, ShapeId, Variant, compare};
 use crate::service::table::TableType;
 use crate::service::{Service, encode};
 
-/// The maximum size of an encoded [`Descriptor`] or [`ClientHello`], in bytes.
+/// The maximum size of an encoded [`Descriptor`] or [`ClientHello`], in bytes. The format doesn't
+/// count, so that a service that fits in one format can switch to the next.
 ///
 /// Each field or variant in a service's types takes the length of its name plus about 4 bytes.
 pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
@@ -22,6 +23,9 @@ pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
 /// Precedes an encoded format number. It never occurs in UTF-8, so it can't be mistaken for the
 /// start of `engine`.
 const FORMAT_MARKER: u8 = 0xff;
+
+/// The marker and the number.
+const FORMAT_LEN: usize = 2;
 
 /// Describes one version of a service: its name, its number and, for a [`Service`], its schemas.
 ///
@@ -207,7 +211,7 @@ impl Descriptor {
     /// Decodes untrusted bytes, returning `None` if they are malformed or too large.
     #[doc(hidden)]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        if bytes.len() > DESCRIPTOR_LEN_MAX {
+        if bytes.len() > DESCRIPTOR_LEN_MAX + FORMAT_LEN {
             return None;
         }
 

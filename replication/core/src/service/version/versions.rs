@@ -152,7 +152,7 @@ impl Versions {
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let own = Descriptor::of::<S>(name)?;
         let version = own.version();
-        let len = own.emit().len();
+        let len = own.with_format(Format::FIRST).emit().len();
         if len > DESCRIPTOR_LEN_MAX {
             return Err(format!(
                 "the description of the service's types has {len} bytes, and at most \
