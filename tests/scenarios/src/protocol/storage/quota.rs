@@ -214,15 +214,15 @@ fn a_refused_write_expires_no_idempotency_key() {
 
 #[test]
 fn the_default_quota_leaves_room_for_idempotency_keys_which_do_not_count_against_it() {
-    let mut s = cluster(3, |config| config.node.durable = true);
+    let mut s = cluster(3, |config| {
+        config.node.durable = true;
+        config.storage.is_small = true;
+    });
     call(&mut s, encode(&put(1)));
     s.run_for(SECOND);
     let before = quota(&s, 1);
     let capacity = s.node(1).unwrap().consensus().settings().quota.derived;
-    assert_eq!(
-        Some(before.bytes),
-        capacity.map(|bytes| bytes - (bytes / 8).min(1 << 30))
-    );
+    assert_eq!(Some(before.bytes), capacity.map(|bytes| bytes - bytes / 8));
 
     let keyed = with_key(&encode(&put(1)), "again");
     call(&mut s, keyed.clone());

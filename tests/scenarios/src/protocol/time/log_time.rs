@@ -47,7 +47,18 @@ fn restart_all(world: &mut Office, down: Duration) {
     for id in 1..=3 {
         world.node_mut(id).start();
     }
-    world.elect();
+
+    // `elect` waits until all nodes have applied the latest commit at the same moment. That never
+    // happens if keep-alives commit faster than slow services report, so take the first commit.
+    let mut first_commit = None;
+    assert!(world.run_until(10 * SECOND, |world| {
+        let leader = world.leader().and_then(|id| world.node(id));
+        if let Some(leader) = leader.filter(|node| node.consensus().has_committed_in_term()) {
+            first_commit.get_or_insert(leader.consensus().commit());
+        }
+        let has_applied = |id| Some(world.node(id).unwrap().applied()) >= first_commit;
+        first_commit.is_some() && (1..=3).all(has_applied)
+    }));
 }
 
 fn restart(world: &mut Office, id: u16) {
