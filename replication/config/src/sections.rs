@@ -74,7 +74,7 @@ section! {
         /// default limits fit in 256 MiB. Defaults to the machine's or container's memory, but to
         /// at most 512 MiB on a durable node.
         pub memory_bytes: Option<usize> = None,
-            range MEMORY_MIN..=1 << 44, see "../guide/tables.md#memory";
+            range MEMORY_MIN..=1 << 44, see "../operations/capacity.md#memory";
         /// Maximum number of client sessions. At the limit, a new session evicts the least recently
         /// used one.
         pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;
@@ -174,7 +174,7 @@ impl LimitsSection {
     }
 
     /// Warns if a durable node's budget is too small for the cluster's `settings`. Keep the sum in
-    /// sync with docs/guide/tables.md#memory.
+    /// sync with docs/operations/capacity.md#memory.
     #[doc(hidden)]
     pub fn memory_warning(&self, settings: &Settings, has_tables: bool) -> Option<String> {
         let Limits {

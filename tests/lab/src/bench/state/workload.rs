@@ -98,7 +98,7 @@ impl Dataset {
         self.rows * (key_bytes + self.row_bytes)
     }
 
-    /// A disk size whose default quota allows this data (docs/guide/tables.md#disk).
+    /// A disk size whose default quota allows this data (docs/operations/capacity.md#disk).
     pub(super) fn disk_capacity(self) -> u64 {
         let tables = self.rows * (self.row_bytes + ROW_OVERHEAD_BYTES);
         (4 * tables + (1 << 30)).max(10 << 30)
