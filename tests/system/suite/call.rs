@@ -6,7 +6,7 @@ use std::process::Command;
 use hovercraft::client_key_of;
 use hovercraft_config::ClusterConfig;
 use serde_json::json;
-use system_tests::{Finished, Scratch, Up, finish, run};
+use system_tests::{Finished, Scratch, Up, counter, finish, run, until};
 
 fn till() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jobs"));
@@ -67,6 +67,32 @@ fn a_method_prints_its_bare_result_or_fails_with_its_error() {
         whole.json(),
         json!({ "Withdraw": { "Err": { "balance": 6 } } })
     );
+}
+
+#[test]
+fn without_room_for_its_key_a_write_is_refused_and_a_retry_is_answered() {
+    let up = Up::start_program(till(), &["--nodes", "3"]);
+    let config = up.config_path().to_string_lossy().into_owned();
+    let deposit = |key: u32| {
+        let key = key.to_string();
+        call(&config, &["deposit", "ada", "1", "--idempotency-key", &key])
+    };
+
+    // One client key may use 4,500 bytes, and each of its generations counts 4,096.
+    up.cluster(&["set", "limits.idempotency_bytes_max=6000"])
+        .good();
+    assert_eq!([deposit(1).good(), deposit(2).good()], ["1", "2"]);
+    let refused = deposit(3);
+    assert!(refused.bad(1).contains("not executed"), "{refused:?}");
+    assert!(refused.bad(1).contains("no room"), "{refused:?}");
+    assert_eq!(deposit(1).good(), "1");
+
+    up.cluster(&["set", "limits.idempotency_bytes_max=0"])
+        .good();
+    assert_eq!(deposit(3).good(), "3");
+    until("the refusal is counted", || {
+        counter(&up.status(), up.leader(), "idempotency.writes_refused") == 1
+    });
 }
 
 #[test]
