@@ -59,8 +59,9 @@ use crate::requests::repliers::QUEUE_MIN;
 /// Also gives a new leader time to hear from its followers.
 const UPGRADE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a new cluster's leader waits for every founder to report its build.
-const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a new cluster's leader waits for every founder to report its build. Requests wait too,
+/// so this is no longer than a failover may take.
+const FOUNDERS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a leader with diverged or lost state waits for a follower to get ahead before handing
 /// over anyway.
