@@ -180,8 +180,10 @@ fn missing_key_failure(source: &KeySource) -> Failure {
         ),
         None => "cannot verify the backup: the configuration has no key".to_owned(),
     };
-    Failure::new(message)
-        .todo("Pass the key file of the cluster that was backed up with --key, or use --trust.")
+    Failure::new(message).todo(
+        "Pass the key file of the cluster that was backed up with --key, or use --trust. \
+             `hovercraft up` keeps that file in its data directory, as `key`.",
+    )
 }
 
 /// Verifies the signatures of the backups at `path`, and returns a verifier for further files.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use hovercraft_control::admin::OperatorError;
 use hovercraft_control::log_output;
 use hovercraft_core::admin::RefusalReason;
+use hovercraft_core::reasons::KEYS_FULL;
 use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Executed};
 
 use crate::naming::with_binary_name;
@@ -167,6 +168,8 @@ impl From<CallError> for Failure {
             return failure.todo(format!("Observed: {diagnosis}."));
         }
         let advice = match error.kind() {
+            // This reason includes its remedy.
+            Kind::Overloaded if error.reason() == KEYS_FULL => return failure,
             Kind::Overloaded => "`hovercraft doctor` shows whether the cluster is overloaded.",
             Kind::PermissionDenied => "Ask an operator for a key with write permission.",
             Kind::OverQuota => {

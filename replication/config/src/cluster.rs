@@ -685,8 +685,12 @@ impl ClusterConfig {
         let memory = "this cluster keeps its data only in memory, and loses it if a majority of \
                       the nodes stop; set `data_dir` to persist it, or durability = \"memory\" to \
                       accept the risk";
+        let unused = "no data is stored in `data_dir`, because of durability = \"memory\"; remove \
+                      that key to persist the data";
+        let is_unused = self.data_dir.is_some() && self.durability == Some(Durability::Memory);
         self.ambiguous_paths()
             .filter_map(|(key, path)| Some(format!("`{key}`: {}", path.warning()?)))
+            .chain(is_unused.then(|| unused.to_owned()))
             .chain((!self.has_chosen_storage()).then(|| memory.to_owned()))
     }
 

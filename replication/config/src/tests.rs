@@ -801,6 +801,7 @@ fn memory_is_a_warning_unless_the_file_asks_for_it() {
     let warnings = |text| ClusterConfig::parse(text).unwrap().warnings();
     assert!(warnings("")[0].contains("only in memory"));
     assert!(warnings("durability = 'memory'").is_empty());
+    assert!(warnings("durability = 'memory'\ndata_dir = 'data'")[0].contains("no data is stored"));
     assert!(warnings("data_dir = '/data'").is_empty());
 }
 

@@ -222,6 +222,15 @@ pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Pro
     let Some(value) = headers.get("idempotency-key") else {
         return Ok(None);
     };
+    if headers
+        .get_all("idempotency-key")
+        .iter()
+        .any(|it| it != value)
+    {
+        return Err(Problem::invalid(
+            "there are different Idempotency-Key headers; send only one",
+        ));
+    }
     let key = value.to_str().unwrap_or_default().trim();
     let key = key
         .strip_prefix('"')
@@ -231,4 +240,23 @@ pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Pro
     check_key(key)
         .map_err(|error| Problem::invalid(format!("invalid Idempotency-Key: {error}")))?;
     Ok(Some(key.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_loses_one_pair_of_quotes_and_must_be_unambiguous() {
+        let key_of = |values: &[&str]| {
+            let mut headers = HeaderMap::new();
+            for value in values {
+                headers.append("idempotency-key", value.parse().unwrap());
+            }
+            idempotency_key(&headers).ok().flatten()
+        };
+        assert_eq!(key_of(&[r#"""etag"""#]).unwrap(), r#""etag""#);
+        assert_eq!(key_of(&["a", "a"]).unwrap(), "a");
+        assert_eq!(key_of(&["a", "b"]), None);
+    }
 }

@@ -159,7 +159,7 @@ impl Problem {
             }
             (Kind::Overloaded, _) => (
                 StatusCode::SERVICE_UNAVAILABLE,
-                "the cluster did not admit the request in time",
+                "the cluster did not admit the request",
             ),
             (Kind::Unauthenticated, _) => {
                 (StatusCode::FORBIDDEN, "the cluster refuses the client key")
@@ -263,10 +263,7 @@ mod tests {
         );
         assert_eq!(
             (problem.title, problem.with_executed),
-            (
-                "the cluster did not admit the request in time",
-                Executed::No
-            )
+            ("the cluster did not admit the request", Executed::No)
         );
         let response = problem.into_response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);

@@ -227,7 +227,8 @@ fn check_later_revocations(
     .means("Nothing was restored.")
     .todo(format!(
         "Restore the result of `hovercraft cluster replay {} --cluster {} --until {index} --out \
-         NEW_DIRECTORY` instead. It has the same state, and keeps these keys out.",
+         NEW_DIRECTORY` instead, run with this command's --config, --key or --trust. It has the \
+         same state, and keeps these keys out.",
         directory.display(),
         backup.cluster
     )))
