@@ -195,7 +195,9 @@ pub(super) struct FrozenCappedKeys(Vec<Arc<CachedWrite>>);
 
 impl FrozenCappedKeys {
     pub(super) fn write(self, to: &mut dyn Write) -> io::Result<()> {
-        to.write_all(&encode(&self.0.len()))?;
+        // On the stack, because most snapshots hold no keys and shouldn't allocate for them.
+        let mut varint = [0; 10];
+        to.write_all(postcard::to_slice(&self.0.len(), &mut varint).map_err(io::Error::other)?)?;
         for executed in self.0 {
             to.write_all(&encode(&*executed))?;
         }
