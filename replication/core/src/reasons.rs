@@ -14,8 +14,8 @@ pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";
 /// Refusal of an idempotency key that is tied to another request or session.
 pub const KEY_REUSED: &str = "this idempotency key belongs to another request or session";
 
-/// Refusal of a new idempotency key, when making room for it would forget another too early.
-pub const KEYS_FULL: &str = "there is no room for another idempotency key; retry later, or raise \
+/// Refusal of a new idempotency key, when making space for it would forget another too early.
+pub const KEYS_FULL: &str = "there is no space for another idempotency key; retry later, or raise \
                              `limits.idempotency_bytes_max` with `cluster set`";
 
 /// Refusal of a request that an operator skipped.
@@ -60,7 +60,7 @@ pub enum CallErrorKind {
     /// The request was never sent, because the client couldn't open a session in time, or the
     /// replica can't currently serve local reads. Not executed.
     Unavailable,
-    /// The cluster or network was too overloaded to admit the request, or there was no room for its
+    /// The cluster or network was too overloaded to admit the request, or there was no space for its
     /// idempotency key. Not executed.
     Overloaded,
     /// Too many requests are already waiting in this process. Not executed.

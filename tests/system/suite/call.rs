@@ -84,7 +84,7 @@ fn without_room_for_its_key_a_write_is_refused_and_a_retry_is_answered() {
     assert_eq!([deposit(1).good(), deposit(2).good()], ["1", "2"]);
     let refused = deposit(3);
     assert!(refused.bad(1).contains("not executed"), "{refused:?}");
-    assert!(refused.bad(1).contains("no room"), "{refused:?}");
+    assert!(refused.bad(1).contains("no space"), "{refused:?}");
     assert_eq!(deposit(1).good(), "1");
 
     up.cluster(&["set", "limits.idempotency_bytes_max=0"])

@@ -129,7 +129,7 @@ fn kill_descendants() -> ! {
             reason = "a new descendant causes no event"
         )]
         std::thread::sleep(pause);
-        // Slow down, because we may lack the permission to kill some.
+        // Slow down, because we may not have permission to kill some.
         pause = (2 * pause).min(Duration::from_secs(1));
     }
 }

@@ -163,7 +163,7 @@ fn method_operation(types: &MethodTypes<'_>, tag: &str, id: &str, retry_scope: &
 fn idempotency_parameter(retry_scope: &str) -> Value {
     let description = format!(
         "A write with this key is executed once. {retry_scope} The cluster remembers a key \
-         for at least two minutes, and for 24 hours while there is room. Each client key has its \
+         for at least two minutes, and for 24 hours while there is space. Each client key has its \
          own."
     );
     json!({

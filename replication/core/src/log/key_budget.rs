@@ -1,4 +1,4 @@
-//! The room for idempotency keys (docs/internals/protocol/sessions.md#idempotency-keys).
+//! The space for idempotency keys (docs/internals/protocol/sessions.md#idempotency-keys).
 
 use std::num::NonZeroU64;
 

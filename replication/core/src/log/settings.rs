@@ -88,9 +88,9 @@ pub struct Settings {
     pub obsolete_revoked: Vec<u32>,
     /// Where this cluster took over the log, by initialization, restore or recovery.
     pub timeline: Timeline,
-    /// Limit on the size of the tables, before [deducting](Self::table_quota) the room for keys.
+    /// Limit on the size of the tables, before [deducting](Self::table_quota) the space for keys.
     pub quota: Quota,
-    /// The room for idempotency keys. Always the default in format 1.
+    /// The space for idempotency keys. Always the default in format 1.
     pub keys: KeyBudget,
 }
 
@@ -185,7 +185,7 @@ impl Settings {
         self.service.version()
     }
 
-    /// The room for idempotency keys and their replies in bytes, or `None` in format 1, which has
+    /// The space for idempotency keys and their replies in bytes, or `None` in format 1, which has
     /// fixed limits instead.
     pub fn key_budget(&self) -> Option<NonZeroU64> {
         if self.service.format() < Format::SECOND {
@@ -194,7 +194,7 @@ impl Settings {
         Some(self.keys.bytes())
     }
 
-    /// The quota of the service's own tables, whose default leaves room for the idempotency keys.
+    /// The quota of the service's own tables, whose default leaves space for the idempotency keys.
     pub fn table_quota(&self) -> Quota {
         // Only a typed service has such keys.
         let budget = self.key_budget().filter(|_| self.service.is_typed());

@@ -72,7 +72,7 @@ pub struct QueryContext {
     /// The number of tokens used so far by calls that aren't operations, such as timers.
     pub(crate) token_offset: u64,
     pub(crate) quota: u64,
-    /// The room for idempotency keys in bytes, or `None` in format 1.
+    /// The space for idempotency keys in bytes, or `None` in format 1.
     pub(crate) key_budget: Option<NonZeroU64>,
     pub(crate) reply_max: u32,
 }
@@ -208,7 +208,7 @@ impl QueryContext {
         }
     }
 
-    /// The room for idempotency keys in bytes, or `None` in format 1.
+    /// The space for idempotency keys in bytes, or `None` in format 1.
     #[doc(hidden)]
     pub const fn key_budget(&self) -> Option<NonZeroU64> {
         self.key_budget

@@ -108,7 +108,7 @@ impl<S: Service> Client<S> {
     /// - Idempotency keys are scoped to the client key, so clients with different client keys don't
     ///   share them.
     /// - The cluster remembers a key for at least two minutes, and for 24 hours while there is
-    ///   room. A later retry is executed again. Rather than forget a younger key, the cluster
+    ///   space. A later retry is executed again. Rather than forget a younger key, the cluster
     ///   refuses new ones as [`Overloaded`](super::CallErrorKind::Overloaded).
     /// - A replayed reply describes the first execution. If that granted a lock to another session,
     ///   the lock doesn't move to this one.

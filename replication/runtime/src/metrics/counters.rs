@@ -46,7 +46,7 @@ r2p2::counters! {
     /// Counters of the idempotency keys.
     pub struct IdempotencyCounters;
 
-    /// Writes that were refused because there was no room for their idempotency key.
+    /// Writes that were refused because there was no space for their idempotency key.
     writes_refused,
 }
 
@@ -56,7 +56,7 @@ r2p2::counters! {
 
     /// Size of the remembered idempotency keys and their replies.
     used_bytes,
-    /// Room for idempotency keys, of which one client key can use at most three quarters.
+    /// Space for idempotency keys, of which one client key can use at most three quarters.
     budget_bytes,
 }
 

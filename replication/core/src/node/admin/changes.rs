@@ -648,7 +648,7 @@ impl ChangePlanner<'_> {
         self.propose_settings(&next)
     }
 
-    /// Updates the default quota and the default room for idempotency keys to match the disks.
+    /// Updates the default quota and the default space for idempotency keys to match the disks.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
         let followers = self.require_leader()?.followers();
         let disk_size = |voter| {

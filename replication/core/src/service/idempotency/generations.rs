@@ -150,7 +150,7 @@ impl Generations {
         budget.saturating_sub(self.bytes - used) / 4 * 3
     }
 
-    /// Stores the whole reply, even if it exceeds the room that was left, because a retry must get
+    /// Stores the whole reply, even if it exceeds the space that was left, because a retry must get
     /// it.
     pub(super) fn record(
         &mut self,

@@ -25,7 +25,7 @@ pub use format_1::KEY_BYTES_MAX;
 use format_1::{CappedKeys, FrozenCappedKeys};
 use generations::Generations;
 
-/// How long the cluster remembers an idempotency key while there is room, in log time.
+/// How long the cluster remembers an idempotency key while there is space, in log time.
 pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long the cluster remembers an idempotency key under any load, in log time.
@@ -75,7 +75,7 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
 pub struct KeyUsage {
     /// Bytes that count against the budget.
     pub bytes: u64,
-    /// Writes that this process has refused for lack of room.
+    /// Writes that this process has refused because there was no space.
     pub refusals: u64,
 }
 
