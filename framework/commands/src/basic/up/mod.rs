@@ -58,8 +58,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIRECTORY")]
     dir: Option<PathBuf>,
     /// Directory for the nodes' data. Any existing data is reused [default: NAME-data, named after
-    /// this binary, in --dir or else in the working directory; NAME-APP-data for another --app, and
-    /// NAME-exec-data with --exec].
+    /// this binary, in --dir or else in the working directory; NAME-SERVICE-data for another of its
+    /// services, and NAME-exec-data with --exec].
     #[arg(long, value_name = "DIRECTORY")]
     data: Option<PathBuf>,
     /// Delete the data of earlier runs first.
