@@ -34,6 +34,7 @@ mod paths;
 mod ports;
 mod schema;
 mod sections;
+pub mod text;
 pub mod trusted;
 mod unknown_fields;
 

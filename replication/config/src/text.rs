@@ -1,0 +1,108 @@
+//! Users' text on its way in and out: [`decode`] for what they saved, [`escape`] for what we show.
+
+use std::fmt::{self, Write};
+use std::io;
+
+/// The error returned by [`decode`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it is not UTF-8 text; save it as UTF-8, not as UTF-16 or in another encoding")]
+pub struct NotUtf8;
+
+impl From<NotUtf8> for io::Error {
+    fn from(error: NotUtf8) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
+/// Returns the text in a file or a request body, without its byte order mark. Line endings are
+/// left alone, so split the text with [`str::lines`], which accepts CRLF.
+///
+/// # Errors
+///
+/// Fails unless `bytes` are UTF-8 without NUL. ASCII saved as UTF-16 would otherwise pass.
+pub fn decode(bytes: &[u8]) -> Result<&str, NotUtf8> {
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.contains('\0') => Ok(text.trim_start_matches('\u{feff}')),
+        _ => Err(NotUtf8),
+    }
+}
+
+/// Displays `text` on one line, with Rust's escapes for backslashes and [controls](is_control).
+///
+/// A newline becomes `\n`, and a backslash followed by `n` becomes `\\n`. So escape text only once,
+/// where it is shown, and don't format it with `{:?}` first.
+pub fn escape(text: impl fmt::Display) -> impl fmt::Display {
+    Escaped(text)
+}
+
+/// Whether `c` acts on a terminal or a log viewer instead of being shown: a C0 or C1 control, a
+/// line or paragraph separator, a bidirectional control, or an invisible space.
+///
+/// Unlike [`char::escape_debug`], this spares the joiners and combining marks that many scripts and
+/// emoji are written with.
+pub fn is_control(c: char) -> bool {
+    c.is_control()
+        || matches!(
+            c,
+            '\u{61c}'
+                | '\u{200b}'
+                | '\u{200e}'
+                | '\u{200f}'
+                | '\u{2028}'..='\u{202e}'
+                | '\u{2060}'..='\u{206f}'
+                | '\u{feff}'
+        )
+}
+
+struct Escaped<T>(T);
+
+impl<T: fmt::Display> fmt::Display for Escaped<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for c in self.0.to_string().chars() {
+            if c == '\\' || is_control(c) {
+                write!(f, "{}", c.escape_default())?;
+            } else {
+                f.write_char(c)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_order_mark_is_dropped() {
+        assert_eq!(decode(b"\xef\xbb\xbfcaf\xc3\xa9\r\n"), Ok("café\r\n"));
+        assert_eq!(decode(b""), Ok(""));
+    }
+
+    #[test]
+    fn other_encodings_are_refused() {
+        for bytes in [&b"\xff\xfea\0"[..], b"a\0b\0", b"\0a\0b", b"caf\xe9"] {
+            assert_eq!(decode(bytes), Err(NotUtf8), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn a_newline_differs_from_its_escape() {
+        assert_eq!(escape("a\nb").to_string(), r"a\nb");
+        assert_eq!(escape(r"a\nb").to_string(), r"a\\nb");
+    }
+
+    #[test]
+    fn controls_are_escaped() {
+        assert_eq!(
+            escape("\r\t\0\x1b[2J\x7f\u{9b}\u{2028}\u{202e}\u{2066}").to_string(),
+            r"\r\t\u{0}\u{1b}[2J\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}"
+        );
+    }
+
+    #[test]
+    fn ordinary_text_is_unchanged() {
+        let text = "it's \"cafe\u{301}\", 東京, हिन्दी, می\u{200c}روم, 👩\u{200d}🔬";
+        assert_eq!(escape(text).to_string(), text);
+    }
+}
