@@ -13,6 +13,7 @@ use hovercraft::command::{
     ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex,
 };
 use hovercraft_commands::command::{EXIT_FAILED, has_stdout_failed, say_value, set_quota};
+use hovercraft_config::text;
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
 use hovercraft_kv::{Change, CodecError, Request, Response};
 use serde_json::{Value, json};
@@ -21,7 +22,8 @@ use serde_json::{Value, json};
 ///
 /// Keys and values are raw bytes, exactly as typed. A value of `-` is read from standard input.
 /// With --hex, keys and values are read and printed in hexadecimal. A key can have up to 1,024
-/// bytes, and a value up to 61,440.
+/// bytes, and a value up to 61,440. Lists escape them, so a newline appears as `\n` and a backslash
+/// as `\\`. `get` writes the exact bytes to a file or pipe.
 ///
 /// Every command is executed at most once, even if it's retransmitted. If no reply arrives in time,
 /// the command reports that the outcome is unknown.
@@ -311,12 +313,9 @@ struct OutputFormat {
 impl OutputFormat {
     fn to_text(self, bytes: &[u8]) -> String {
         if self.hex {
-            return to_hex(bytes);
-        }
-
-        match std::str::from_utf8(bytes) {
-            Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
-            _ => bytes.escape_ascii().to_string(),
+            to_hex(bytes)
+        } else {
+            text::escape_bytes(bytes)
         }
     }
 
@@ -550,7 +549,9 @@ fn unexpected_reply() -> Failure {
 fn read_value_from_stdin(hex: bool) -> Result<Bytes, Failure> {
     let input = read_stdin()?;
     if hex {
-        from_hex(&String::from_utf8_lossy(&input)).map(Bytes::from)
+        let digits = text::decode(&input)
+            .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
+        from_hex(digits).map(Bytes::from)
     } else {
         Ok(input.into())
     }
@@ -576,6 +577,8 @@ mod tests {
         };
         assert_eq!(plain.to_text("größe".as_bytes()), "größe");
         assert_eq!(plain.to_text(b"a\tb\xff"), "a\\tb\\xff");
+        assert_eq!(plain.to_text(b"a\\tb"), r"a\\tb");
+        assert_eq!(plain.to_text("é\u{202e}".as_bytes()), r"é\u{202e}");
         assert_eq!(OutputFormat { hex: true, ..plain }.to_text(b"\x00"), "00");
         assert_eq!(plain.to_json(b"a\tb"), json!("a\tb"));
         assert_eq!(plain.to_json(b"\x00\xff"), json!({ "hex": "00ff" }));

@@ -218,7 +218,7 @@ pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineEr
     if stop.load(Ordering::Relaxed) {
         return Failure::interrupted();
     }
-    let failure = Failure::new(format!("cannot read {}: {error}", backup.path.display()));
+    let failure = Failure::new(format!("cannot read {}: {error}", backup.path.display())).quoting();
     match error {
         OfflineError::Load(ArchiveError::Storage(StorageError::Full(_))) => {
             failure.todo(TMPDIR_ADVICE)

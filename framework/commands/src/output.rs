@@ -1,4 +1,8 @@
 //! Command output: lines, tables and errors.
+//!
+//! No line can control the terminal, whatever it quotes, because [`say`] and [`tell`] escape it.
+//! They can't tell a quoted newline from one of the layout, so pass a user's text through
+//! [`text::escape`] first. [`Table`] does that for its cells.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IsTerminal, Read, StdoutLock, Write};
@@ -7,6 +11,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hovercraft_config::text;
 use hovercraft_control::admin::OperatorError;
 use hovercraft_control::log_output;
 use hovercraft_core::admin::RefusalReason;
@@ -29,6 +34,8 @@ const EXIT_INCOMPATIBLE: u8 = 78;
 pub struct Failure {
     code: u8,
     what: String,
+    /// Whether `what` may contain a client's text. It's escaped for people, but not for `--json`.
+    is_quoting: bool,
     note: Option<String>,
     advice: Option<String>,
     ends_stream: bool,
@@ -41,6 +48,7 @@ impl Failure {
         Self {
             code: EXIT_FAILED,
             what: what.to_string(),
+            is_quoting: false,
             note: None,
             advice: None,
             ends_stream: false,
@@ -77,6 +85,14 @@ impl Failure {
         Self {
             code: EXIT_DISK_FULL,
             ..Self::new(what)
+        }
+    }
+
+    /// Marks the message as one line that may contain a client's text, as a panic message does.
+    pub(crate) fn quoting(self) -> Self {
+        Self {
+            is_quoting: true,
+            ..self
         }
     }
 
@@ -156,7 +172,7 @@ impl From<CallError> for Failure {
             Kind::Service => Self::new(format!("the service reported an error: {reason}")),
             _ => Self::new(reason),
         };
-        let failure = failure.means(match error.executed() {
+        let failure = failure.quoting().means(match error.executed() {
             Executed::No => "The command was not executed.",
             Executed::Maybe => {
                 "The outcome is unknown: the command may have been executed, or may still be."
@@ -224,7 +240,12 @@ impl std::error::Error for Failure {}
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error: {}", self.what)?;
+        if self.is_quoting {
+            write!(f, "error: {}", text::escape(&self.what))?;
+        } else {
+            // Indented, a newline in a file name can't start what looks like another message.
+            write!(f, "error: {}", self.what.replace('\n', "\n  "))?;
+        }
         for detail in [&self.note, &self.advice].into_iter().flatten() {
             write!(f, "\n  {}", detail.replace('\n', "\n  "))?;
         }
@@ -239,8 +260,11 @@ static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
 /// Prints a line to stdout. Write errors are reported on exit.
+///
+/// Control characters other than newlines and tabs are escaped as in JSON, so that text from the
+/// cluster can't control the terminal. [`say_bytes`] writes them as they are.
 pub fn say(line: impl fmt::Display) {
-    let line = line.to_string();
+    let line = text::escape_output(line.to_string());
     write_stdout(|stdout| writeln!(stdout, "{}", with_binary_name(&line)));
 }
 
@@ -249,10 +273,14 @@ pub fn say_bytes(bytes: &[u8]) {
     write_stdout(|stdout| stdout.write_all(bytes));
 }
 
-/// Writes a raw value to stdout, adding a missing final newline only on a terminal.
+/// Writes a raw value to stdout. On a terminal, escapes it like [`say`], and ends the line.
 pub fn say_value(bytes: &[u8]) {
-    say_bytes(bytes);
-    if io::stdout().is_terminal() && bytes.last() != Some(&b'\n') {
+    if !io::stdout().is_terminal() {
+        return say_bytes(bytes);
+    }
+
+    say_bytes(text::escape_output(bytes).as_bytes());
+    if bytes.last() != Some(&b'\n') {
         say("");
     }
 }
@@ -283,15 +311,11 @@ pub fn has_stdout_failed() -> bool {
     STDOUT_ERROR.get().is_some()
 }
 
-/// Prints a line to stderr. Never blocks once [`log_output::start`] has been called.
+/// Prints a line to stderr, escaped like [`say`]. Never blocks once [`log_output::start`] has been
+/// called.
 pub fn tell(line: impl fmt::Display) {
-    let line = line.to_string();
-    let line = with_binary_name(&line);
-    if log_output::is_started() {
-        log_output::write(format!("{line}\n").into_bytes());
-    } else {
-        _ = writeln!(io::stderr().lock(), "{line}");
-    }
+    let line = text::escape_output(line.to_string());
+    log_output::write_or_print(format!("{}\n", with_binary_name(&line)));
 }
 
 /// Prints text to stderr without a newline, to show progress on a terminal.
@@ -421,9 +445,10 @@ impl Table {
         }
     }
 
-    /// Adds a row, which may have fewer cells than there are columns.
+    /// Adds a row, which may have fewer cells than there are columns. Its text is escaped.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.rows.push(cells.into_iter().collect());
+        let escape = |cell| text::escape(cell).to_string();
+        self.rows.push(cells.into_iter().map(escape).collect());
     }
 }
 
@@ -598,6 +623,33 @@ mod tests {
         let text = "node  role         last\nn1    leader       12345\nn10   follower         \
                     7\nn3    unreachable";
         assert_eq!(table.to_string(), text);
+    }
+
+    #[test]
+    fn a_cell_stays_in_its_row_and_column() {
+        let mut table = Table::new(&["lock", "owner"]);
+        table.row(["a\nb".into(), "x".into()]);
+        table.row([r"a\nb".into(), "y".into()]);
+        assert_eq!(table.to_string(), "lock   owner\na\\nb   x\na\\\\nb  y");
+    }
+
+    #[test]
+    fn escaped_json_keeps_its_value() {
+        let value = serde_json::json!(["\x1b\x7f\u{9b}\u{202e}\n", "\\\u{2028}"]);
+        let shown = text::escape_output(value.to_string());
+        assert!(shown.is_ascii(), "{shown}");
+        assert_eq!(shown.parse::<serde_json::Value>().unwrap(), value);
+    }
+
+    #[test]
+    fn a_service_error_is_escaped_for_people_only() {
+        let failure = Failure::from(CallError::from_failure(b"a\nb\\n"));
+        assert!(failure.what().ends_with("a\nb\\n"));
+        let shown = failure.to_string();
+        assert!(
+            shown.lines().next().unwrap().ends_with(r"a\nb\\n"),
+            "{shown}"
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Write};
 use std::io;
+use std::str::Utf8Chunk;
 
 /// The error returned by [`decode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,12 +28,50 @@ pub fn decode(bytes: &[u8]) -> Result<&str, NotUtf8> {
     }
 }
 
+/// Reads `from` to its end, [decodes](decode) it, and turns each CRLF into a newline.
+pub fn read(mut from: impl io::Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    from.read_to_end(&mut bytes)?;
+    Ok(decode(&bytes)?.replace("\r\n", "\n"))
+}
+
 /// Displays `text` on one line, with Rust's escapes for backslashes and [controls](is_control).
 ///
 /// A newline becomes `\n`, and a backslash followed by `n` becomes `\\n`. So escape text only once,
 /// where it is shown, and don't format it with `{:?}` first.
 pub fn escape(text: impl fmt::Display) -> impl fmt::Display {
     Escaped(text)
+}
+
+/// Like [`escape`], for bytes. Those that aren't UTF-8 appear as `\xff`.
+pub fn escape_bytes(bytes: &[u8]) -> String {
+    show_bytes(bytes, |text| escape(text).to_string())
+}
+
+/// Escapes the [controls](is_control) in finished output, except for newlines and tabs.
+///
+/// Backslashes stay, so text that has been [escaped](escape) doesn't change. The escapes are those
+/// of JSON, so a JSON document keeps its value. Bytes that aren't UTF-8 appear as `\xff`.
+pub fn escape_output(output: impl AsRef<[u8]>) -> String {
+    show_bytes(output.as_ref(), |text| {
+        let mut shown = String::with_capacity(text.len());
+        for c in text.chars() {
+            match c {
+                '\n' | '\t' => shown.push(c),
+                '\r' => shown.push_str("\\r"),
+                _ if is_control(c) => _ = write!(shown, "\\u{:04x}", u32::from(c)),
+                _ => shown.push(c),
+            }
+        }
+        shown
+    })
+}
+
+fn show_bytes(bytes: &[u8], show_text: impl Fn(&str) -> String) -> String {
+    let show = |chunk: Utf8Chunk<'_>| {
+        show_text(chunk.valid()) + &chunk.invalid().escape_ascii().to_string()
+    };
+    bytes.utf8_chunks().map(show).collect()
 }
 
 /// Whether `c` acts on a terminal or a log viewer instead of being shown: a C0 or C1 control, a
@@ -97,6 +136,21 @@ mod tests {
         assert_eq!(
             escape("\r\t\0\x1b[2J\x7f\u{9b}\u{2028}\u{202e}\u{2066}").to_string(),
             r"\r\t\u{0}\u{1b}[2J\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}"
+        );
+    }
+
+    #[test]
+    fn invalid_bytes_leave_the_text_around_them_readable() {
+        assert_eq!(escape_bytes(b"\xc3\xa9\xff\\xff\n"), r"é\xff\\xff\n");
+    }
+
+    #[test]
+    fn output_keeps_its_layout_and_its_escapes() {
+        let output = format!("{}\tb\n", escape("a\n\\\x1b"));
+        assert_eq!(escape_output(&output), output);
+        assert_eq!(
+            escape_output(b"\r\x1b[2J\xc2\x9b\x9b"),
+            r"\r\u001b[2J\u009b\x9b"
         );
     }
 

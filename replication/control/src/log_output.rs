@@ -16,6 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use hovercraft_config::text;
 use hovercraft_runtime::metrics::with_prefix;
 use r2p2_udp::Clock;
 
@@ -69,7 +70,9 @@ impl LogWriter {
     /// Replaces the process's panic hook with one that writes through the background thread.
     ///
     /// The default hook blocks on standard error too, and a node keeps running after a panic in its
-    /// service. Don't call this if you have a hook of your own that logs through `tracing`.
+    /// service. This hook also escapes control characters, so that a message that quotes a request
+    /// stays on one line. Don't call this if you have a hook of your own that logs through
+    /// `tracing`.
     pub fn capture_panics() {
         start();
     }
@@ -106,9 +109,8 @@ impl Drop for LogWriter {
 
 /// Starts the output thread and routes panic messages through it. Idempotent.
 pub fn start() {
-    static HOOK: Once = Once::new();
     start_thread();
-    HOOK.call_once(set_panic_hook);
+    escape_panics();
 }
 
 /// If the thread can't be spawned, all lines are dropped and counted.
@@ -125,6 +127,13 @@ fn start_thread() {
     _ = thread::Builder::new().name("log".to_owned()).spawn(output);
 }
 
+/// Replaces the default panic hook, which prints a message as it is, although it may quote a
+/// request. Doesn't start the output thread. Idempotent.
+pub fn escape_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(set_panic_hook);
+}
+
 fn set_panic_hook() {
     panic::set_hook(Box::new(|info| {
         let thread = thread::current();
@@ -134,7 +143,9 @@ fn set_panic_hook() {
             BacktraceStatus::Captured => format!("stack backtrace:\n{backtrace}"),
             _ => String::new(),
         };
-        write(format!("thread '{name}' {info}\n{backtrace}").into_bytes());
+        // The standard library puts the message on the line after the location.
+        let panic = format!("thread '{name}' {info}").replacen(":\n", ": ", 1);
+        write_or_print(format!("{}\n{backtrace}", text::escape(panic)));
         if name == "main" {
             flush(PANIC_TIMEOUT);
         }
@@ -144,6 +155,15 @@ fn set_panic_hook() {
 /// Whether the output thread has been started.
 pub fn is_started() -> bool {
     QUEUE.get().is_some()
+}
+
+/// Queues a newline-terminated `line`, or writes it directly if there is no output thread.
+pub fn write_or_print(line: String) {
+    if is_started() {
+        write(line.into_bytes());
+    } else {
+        _ = io::stderr().write_all(line.as_bytes());
+    }
 }
 
 /// Queues a newline-terminated `line` without blocking. Drops it if the queue is full or the output

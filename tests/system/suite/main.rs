@@ -47,6 +47,7 @@ mod sim;
 mod stale_stores;
 mod state;
 mod tables;
+mod text;
 mod timers;
 mod up;
 mod upgrades;

@@ -23,6 +23,8 @@ pub fn password(key_file: &Path) -> io::Result<String> {
         ))
     };
     let text = trusted::read_to_string(key_file).map_err(explain)?;
+    // `key client` ends the file with one newline, which an editor or a secret store may change.
+    let text = format!("{}\n", text.trim_end());
 
     let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", text.as_bytes()]);
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())

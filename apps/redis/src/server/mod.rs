@@ -251,7 +251,7 @@ impl Server {
         match self.receive(0)?.get(position) {
             [b'-', why @ ..] => Err(io::Error::other(format!(
                 "Redis cannot fork: {}",
-                why.trim_ascii().escape_ascii()
+                String::from_utf8_lossy(why.trim_ascii())
             ))),
             _ => Ok(Arc::new(dump)),
         }

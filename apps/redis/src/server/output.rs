@@ -2,7 +2,7 @@
 //!
 //! A thread reads the output continuously, so that the server's pipe doesn't fill up. The thread
 //! never blocks on stderr, because [`log_output`](hovercraft_control::log_output) drops lines when
-//! its queue is full. Scripts can write anything at any rate, so lines are truncated, escaped and
+//! its queue is full. Scripts can write anything at any rate, so lines are truncated and
 //! rate-limited.
 
 use std::collections::VecDeque;
@@ -117,7 +117,7 @@ fn forward_lines(
     }
 }
 
-/// Reads a line, truncating it and escaping unprintable bytes.
+/// Reads a line, truncating it.
 fn next_line(reader: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
     reader
@@ -128,13 +128,7 @@ fn next_line(reader: &mut impl BufRead) -> Option<String> {
         .filter(|len| *len > 0)?;
     let is_cut = !line.ends_with(b"\n") && reader.skip_until(b'\n').ok()? > 1;
 
-    let mut text = String::with_capacity(line.len());
-    for byte in line.trim_ascii_end() {
-        match byte {
-            b' '..=b'~' => text.push(char::from(*byte)),
-            _ => text.extend(byte.escape_ascii().map(char::from)),
-        }
-    }
+    let text = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
     Some(if is_cut { text + " [cut]" } else { text })
 }
 
@@ -156,16 +150,12 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_cut_and_escaped() {
+    fn lines_are_cut_and_filtered() {
         let longest = "x".repeat(LINE_LEN_MAX as usize);
         let input = format!(
             "{longest}\n{longest}y\n\n# WARNING: the new maxmemory value set\n'a'\r\x1b[2J\u{9b}"
         );
-        let expected = [
-            &longest,
-            &format!("{longest} [cut]"),
-            r"'a'\r\x1b[2J\xc2\x9b",
-        ];
+        let expected = [&longest, &format!("{longest} [cut]"), "'a'\r\x1b[2J\u{9b}"];
         assert_eq!(logged(&input, Duration::ZERO), expected);
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use hovercraft_config::keys::{self, KeySource, Rotation};
+use hovercraft_config::text;
 use r2p2::wire::ClientKey;
 
 use crate::output::{Failure, say};
@@ -35,8 +36,8 @@ enum Command {
     /// Create a key file for a client. All keys with the same name have the same number, and share
     /// sessions and idempotency keys, even after `key replace`.
     Client {
-        /// Name of the client.
-        #[arg(value_name = "NAME")]
+        /// Name of the client, without control characters or surrounding spaces.
+        #[arg(value_name = "NAME", value_parser = parse_client_name)]
         name: String,
         /// The cluster's key file.
         #[arg(long, value_name = "FILE", default_value = DEFAULT_CLUSTER_KEY_FILE)]
@@ -101,6 +102,20 @@ enum RotationStep {
     Use,
     /// Remove the old keys.
     Drop,
+}
+
+/// A key's number is a hash of its name. If a part of the name were invisible, revoking the name
+/// that the operator sees would leave the key working.
+fn parse_client_name(name: &str) -> Result<String, &'static str> {
+    if name.contains(text::is_control) {
+        Err("the name contains a control character; remove it")
+    } else if name.trim() != name {
+        Err("the name starts or ends with a space; remove it")
+    } else if name.is_empty() {
+        Err("the name is empty")
+    } else {
+        Ok(name.to_owned())
+    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {

@@ -29,6 +29,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    hovercraft_control::log_output::escape_panics();
     let app = args.service.app()?;
     let candidate = app
         .candidate

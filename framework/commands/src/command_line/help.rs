@@ -108,9 +108,29 @@ pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
         let help = render_help(&message, &io::stderr());
         _ = io::stderr().write_all(help.as_bytes());
     } else {
-        _ = with_tip(message).print();
+        _ = with_tip(with_escaped_arguments(message)).print();
     }
     output::EXIT_USAGE.into()
+}
+
+/// Escapes the arguments that `error` quotes. Clap prints them as they are, between its colours.
+fn with_escaped_arguments(mut error: clap::Error) -> clap::Error {
+    for kind in [
+        ContextKind::InvalidSubcommand,
+        ContextKind::InvalidArg,
+        ContextKind::InvalidValue,
+    ] {
+        let Some(ContextValue::String(argument)) = error.get(kind) else {
+            continue;
+        };
+        let escaped = hovercraft_config::text::escape(argument).to_string();
+        if escaped != *argument {
+            error.insert(kind, ContextValue::String(escaped));
+            // A tip may repeat the argument.
+            error.remove(ContextKind::Suggested);
+        }
+    }
+    error
 }
 
 fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {

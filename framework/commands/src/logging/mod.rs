@@ -1,5 +1,6 @@
 //! Logging to standard error.
 
+mod fields;
 #[cfg(feature = "opentelemetry")]
 pub(crate) mod otlp;
 
@@ -14,6 +15,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use hovercraft_control::log_output::{self, LogWriter};
 use hovercraft_runtime::metrics::telemetry::TRACE_TARGET;
 
+use self::fields::EscapedFields;
 use crate::naming::with_binary_name;
 
 /// Starts logging to standard error.
@@ -52,6 +54,7 @@ fn install(level: LevelFilter) {
     let new_writer = LogWriter::stderr();
     // The layer reports internal errors with `eprintln!`, which panics if stderr fails.
     let lines = tracing_subscriber::fmt::layer()
+        .fmt_fields(EscapedFields)
         .with_writer(move || Renaming(new_writer()))
         .with_ansi(false)
         .log_internal_errors(false);

@@ -239,7 +239,9 @@ fn read_recording(path: &Path, version: u32) -> Result<Recording, Failure> {
              it again.",
         )
     };
-    let text = fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
+    let text = fs::File::open(path)
+        .and_then(hovercraft_config::text::read)
+        .map_err(|error| unreadable(error.to_string()))?;
     let recording: Recording = text.parse().map_err(unreadable)?;
     match recording.descriptor.version() {
         found if found == version => Ok(recording),

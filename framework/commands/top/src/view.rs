@@ -3,6 +3,7 @@
 use hovercraft_commands::health::{Activity, OVERLOADED, Severity};
 use hovercraft_commands::output::{format_duration, format_size, group_digits};
 use hovercraft_commands::reports::{REPLIES_SENT, describe_waits, is_drop_counter};
+use hovercraft_config::text::escape_output;
 use hovercraft_core::node::Histogram;
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL_HISTOGRAM_NAME, stage_histogram_name};
 use ratatui::Frame;
@@ -197,7 +198,7 @@ fn health_lines(model: &Model) -> Vec<Line<'static>> {
 
     let mut lines = vec![headline];
     for finding in model.findings.iter().take(FINDINGS_MAX) {
-        let text = format!("{}: {}", finding.check, finding.what);
+        let text = escape_output(format!("{}: {}", finding.check, finding.what));
         // Indented lines are details, which would crowd out the tables.
         let summaries = text.lines().filter(|line| !line.starts_with(' '));
         for line in summaries {

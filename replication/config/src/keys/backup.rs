@@ -14,7 +14,7 @@ use hovercraft_storage::snapshot_store::{RECEIVING, SNAPSHOT_SUFFIX, file_name};
 use r2p2_seal::{Secret, Tagger, is_equal};
 
 use super::file::to_hex;
-use crate::trusted;
+use crate::{text, trusted};
 
 const READ_LEN: u64 = 64 << 10;
 /// How far a download must advance before we wake the thread that hashes it.
@@ -221,13 +221,16 @@ pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignat
     };
 
     for path in snapshots.into_iter().flat_map(with_label) {
-        let signature = fs::read(signature_path(&path)).unwrap_or_default();
+        let signature = File::open(signature_path(&path))
+            .and_then(text::read)
+            .unwrap_or_default();
         let expected = secrets
             .iter()
             .map(|secret| PartialTag::new(secret).finish(&path))
             .collect::<Result<Vec<_>, _>>()?;
-        let matches_signature =
-            |tag: &[u8; Secret::LEN]| is_equal(to_hex(tag).as_bytes(), &signature);
+        let matches_signature = |tag: &[u8; Secret::LEN]| {
+            is_equal(to_hex(tag).as_bytes(), signature.trim_end().as_bytes())
+        };
         if !expected.iter().any(matches_signature) {
             return Err(BackupSignatureError::Foreign { path });
         }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use r2p2_seal::{Gates, Key, Secret};
 use serde::{Deserialize, Serialize};
 
+use crate::text;
 use crate::trusted::{self, Untrusted};
 
 /// A key file could not be used.
@@ -236,7 +237,7 @@ impl KeyFile {
             });
         }
 
-        let text = io::read_to_string(file).map_err(unreadable)?;
+        let text = text::read(file).map_err(unreadable)?;
         toml::from_str(&text).map_err(|error| {
             // The full message quotes the line, which may contain a secret.
             KeyError::Invalid {

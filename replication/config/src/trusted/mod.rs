@@ -23,6 +23,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::text;
+
 use hovercraft_platform::file::{Access, hidden_access};
 pub use hovercraft_platform::process::own_uid;
 use writers::{is_open_to_others, is_trusted_user};
@@ -267,9 +269,9 @@ pub fn is_secret(file: &Metadata) -> bool {
     file.mode() & 0o077 == 0 || is_mounted_secret
 }
 
-/// Reads a trusted file into a string.
+/// Reads a trusted file as [text](text::read).
 pub fn read_to_string(path: &Path) -> io::Result<String> {
-    io::read_to_string(open(path)?)
+    text::read(open(path)?)
 }
 
 /// The error returned by [`read_credentials`].
@@ -318,7 +320,7 @@ pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, Creden
             mode: metadata.mode() & 0o777,
         });
     }
-    io::read_to_string(file).map_err(unreadable)
+    text::read(file).map_err(unreadable)
 }
 
 /// Creates or overwrites a file at a trusted path.

@@ -135,7 +135,7 @@ impl ArchiveReader {
 
 /// Explains why a replay stopped short of its target, and how far it can get.
 pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
-    let failure = Failure::new(error);
+    let failure = Failure::new(error).quoting();
     match error {
         ArchiveError::Interrupted => Failure::interrupted(),
         ArchiveError::Storage(StorageError::Full(_)) => failure.todo(TMPDIR_ADVICE),

@@ -83,6 +83,7 @@ enum Command {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    hovercraft_control::log_output::escape_panics();
     match &args.command {
         Command::Init(args) => init::run(args),
         Command::Wait(args) => wait::run(args),

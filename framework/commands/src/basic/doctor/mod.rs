@@ -66,6 +66,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    hovercraft_control::log_output::escape_panics();
     let path = find_config(args.config.as_deref())?;
     let config = ClusterConfig::load(&path).map_err(Failure::usage)?;
     let local_nodes = network::local_nodes(&config);

@@ -115,6 +115,6 @@ fn node_failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failur
                      disk.",
                 )
         }
-        _ => Failure::new(message),
+        _ => Failure::new(message).quoting(),
     }
 }

@@ -314,7 +314,9 @@ impl OnPanic {
         if self == Self::Stop || panic.is_local() {
             return Err(panic.into());
         }
-        tracing::error!("{panic}");
+        // The panic may quote a request. An application's own subscriber escapes a string field,
+        // but not a message.
+        tracing::error!(reason = panic.to_string(), "execution has halted");
         Ok(())
     }
 }
