@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hovercraft_archive::{ArchiveError, Executed, History, Observer, Target};
+use hovercraft_config::text;
 use hovercraft_core::applier::{Committed, Effect};
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::service::Reply;
@@ -33,16 +34,19 @@ use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
     Examples:\n  \
     hovercraft cluster log ./archive\n  \
     hovercraft cluster log ./archive --since 2027-01-04T09:00:00Z\n  \
+    hovercraft cluster log ./archive --since 2027-01-04 --until 2027-01-04\n  \
     hovercraft cluster log ./archive --until end --client-key 7"
 )]
 pub(super) struct Args {
     #[command(flatten)]
     archive: ArchiveArgs,
-    /// First entry to print, as an entry number or an RFC 3339 time.
-    #[arg(long, value_name = "ENTRY|TIME")]
+    /// First entry to print, as an entry number, a time with its offset, or a date. A date means
+    /// the start of that day in UTC.
+    #[arg(long, value_name = "ENTRY|TIME", value_parser = Point::since)]
     since: Option<Point>,
-    /// Last entry to print, as an entry number, an RFC 3339 time or `end`.
-    #[arg(long, value_name = "ENTRY|TIME|end")]
+    /// Last entry to print, as an entry number, a time with its offset, a date or `end`. A date
+    /// includes that whole day in UTC.
+    #[arg(long, value_name = "ENTRY|TIME|end", value_parser = Point::until)]
     until: Option<Point>,
     /// Print only the writes made with this client key.
     #[arg(long, value_name = "NUMBER")]
@@ -353,7 +357,7 @@ impl Printer<'_> {
 
     fn flush(&mut self) {
         if !self.lines.is_empty() {
-            say_bytes(&self.lines);
+            say_bytes(text::escape_output(&self.lines).as_bytes());
             self.lines.clear();
         }
     }

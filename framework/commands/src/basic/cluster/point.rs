@@ -1,10 +1,10 @@
 //! The entry or time that `--since` and `--until` take.
 
 use std::ops::RangeInclusive;
-use std::str::FromStr;
 use std::time::Duration;
 
 use hovercraft_archive::{History, Target};
+use hovercraft_core::service::UnixTimeError;
 use hovercraft_core::{LogIndex, UnixTime};
 
 use crate::output::{Failure, tell};
@@ -20,6 +20,41 @@ pub(super) enum Point {
 }
 
 impl Point {
+    /// Parses a lower bound, where a date means the first moment of that day in UTC.
+    pub(super) fn since(text: &str) -> Result<Self, &'static str> {
+        Self::parse(text, "00:00:00Z")
+    }
+
+    /// Parses an inclusive upper bound, where a date means the last moment of that day in UTC.
+    pub(super) fn until(text: &str) -> Result<Self, &'static str> {
+        Self::parse(text, "23:59:59.999999999Z")
+    }
+
+    fn parse(text: &str, default_time: &str) -> Result<Self, &'static str> {
+        if text == "end" {
+            return Ok(Self::End);
+        }
+        if let Ok(index) = text.parse() {
+            return Ok(Self::Entry(index));
+        }
+
+        let (date, time) = text
+            .split_once(['T', 't', ' '])
+            .unwrap_or((text, default_time));
+        match parse_time(date, time) {
+            Ok(time) => Ok(Self::Time(time)),
+            Err(UnixTimeError::OutOfRange) => Err("there is no such time from 1970 to 2554"),
+            // Guessing the zone could silently replay hours too much.
+            Err(_) if parse_time(date, &format!("{time}Z")).is_ok() => {
+                Err("this time has no time zone; append Z for UTC, or an offset such as +01:00")
+            }
+            Err(_) => Err(
+                "expected an entry number, a date such as 2027-01-15, a time such as \
+                 2027-01-15T08:00:00+01:00, or `end`",
+            ),
+        }
+    }
+
     pub(super) fn target_in(self, history: &History) -> Target {
         match self {
             Self::Entry(index) => Target::Entry(index),
@@ -58,32 +93,24 @@ impl Point {
     }
 }
 
-impl FromStr for Point {
-    type Err = &'static str;
+/// Parses the forms that `date`, git and databases print, by completing them to RFC 3339.
+fn parse_time(date: &str, time: &str) -> Result<UnixTime, UnixTimeError> {
+    let zone_start = time.find(['+', '-', 'Z', 'z', 'U']);
+    let (clock, zone) = time.split_at(zone_start.ok_or(UnixTimeError::Invalid)?);
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "end" {
-            return Ok(Self::End);
-        }
-        // `date --rfc-3339` separates the date and the time with a space.
-        let point = text
-            .parse()
-            .map(Self::Entry)
-            .or_else(|_| text.replacen(' ', "T", 1).parse().map(Self::Time));
-        point.map_err(|_| {
-            let is_time_with = |suffix| {
-                let completed = format!("{}{suffix}", text.replacen(' ', "T", 1));
-                completed.parse::<UnixTime>().is_ok()
-            };
-            if is_time_with("Z") {
-                "this time has no time zone; append Z for UTC, or an offset such as +01:00"
-            } else if is_time_with("T00:00:00Z") {
-                "this date has no time of day or time zone; append them, as in T00:00:00Z"
-            } else {
-                "expected an entry number, a time such as 2027-01-15T08:00:00Z, or `end`"
-            }
-        })
-    }
+    let clock = clock.trim_end().replace(',', ".");
+    let omitted = match clock.matches(':').count() {
+        0 => ":00:00",
+        1 => ":00",
+        _ => "",
+    };
+    let zone = match zone.split_at_checked("+02".len()) {
+        Some(("UTC", "")) => "Z".to_owned(),
+        Some((hours, "")) => format!("{hours}:00"),
+        Some((hours, minutes)) if !minutes.starts_with(':') => format!("{hours}:{minutes}"),
+        _ => zone.to_owned(),
+    };
+    format!("{date}T{clock}{omitted}{zone}").parse()
 }
 
 /// Reads `number` as `date +%Y%m%d%H%M%S` or a prefix of that, or as a Unix time in seconds,
@@ -119,24 +146,70 @@ fn as_time(number: u64) -> Option<(&'static str, UnixTime)> {
 mod tests {
     use super::*;
 
+    fn at(time: &str) -> Result<Point, &'static str> {
+        Ok(Point::Time(time.parse().unwrap()))
+    }
+
     #[test]
     fn a_point_is_an_entry_a_time_or_the_end() {
-        assert_eq!("8811".parse(), Ok(Point::Entry(8811)));
-        assert_eq!(
-            "1970-01-01 01:00:02+01:00".parse(),
-            Ok(Point::Time(UnixTime::from_nanos(2_000_000_000)))
-        );
-        assert_eq!("end".parse(), Ok(Point::End));
-        for wrong in ["", "-1", "yesterday", "2027-01-15", "2027-01-15T08:00:00"] {
-            assert!(wrong.parse::<Point>().is_err(), "{wrong}");
+        assert_eq!(Point::since("8811"), Ok(Point::Entry(8811)));
+        assert_eq!(Point::until("end"), Ok(Point::End));
+        for wrong in [
+            "",
+            "-1",
+            "yesterday",
+            "01/02/2027",
+            "2027-02-30",
+            "2027-01-15T",
+            "2027-01-15T08:00+2",
+            "2027-01-15T08:00+é0",
+            "2027-01-15T08:00.5Z",
+            "2027-01-15T08:00:00Z+01:00",
+            "2027-01-15 08:00:00 CET",
+            "2027-01-15 08:00:00 UTC+2",
+        ] {
+            assert!(Point::since(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn an_incomplete_time_is_refused_with_what_it_lacks() {
-        let error = |text: &str| text.parse::<Point>().unwrap_err();
-        assert!(error("2027-01-15 08:00:00").contains("has no time zone"));
-        assert!(error("2027-01-15").contains("has no time of day"));
+    fn the_usual_offsets_give_the_same_time() {
+        for text in [
+            "2027-01-05T08:00:00Z",
+            "2027-01-05t08:00z",
+            "2027-01-05 08:00:00 UTC",
+            "2027-01-05T10:00:00+02:00",
+            "2027-01-05T10:00:00+0200",
+            "2027-01-05 10:00:00+02",
+            "2027-01-05 10:00:00 +0200",
+            "2027-01-05T10+02:00",
+            "2027-01-05T13:30+0530",
+            "2027-01-04 23:00-09",
+            "2027-01-05T10:00:00,000000000+02:00",
+        ] {
+            assert_eq!(Point::since(text), at("2027-01-05T08:00:00Z"), "{text}");
+            assert_eq!(Point::until(text), Point::since(text), "{text}");
+        }
+        assert_eq!(
+            Point::since("2027-01-05T10:00:00,25+02"),
+            at("2027-01-05T08:00:00.25Z")
+        );
+    }
+
+    #[test]
+    fn a_date_covers_its_whole_day() {
+        assert_eq!(Point::since("2027-01-05"), at("2027-01-05T00:00:00Z"));
+        assert_eq!(
+            Point::until("2027-01-05"),
+            at("2027-01-05T23:59:59.999999999Z")
+        );
+    }
+
+    #[test]
+    fn a_time_without_a_zone_is_refused() {
+        for text in ["2027-01-15 08:00:00", "2027-01-15T08:00"] {
+            assert!(Point::until(text).unwrap_err().contains("has no time zone"));
+        }
     }
 
     #[test]

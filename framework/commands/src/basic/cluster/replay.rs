@@ -40,8 +40,9 @@ use crate::progress::ProgressBar;
 pub(super) struct Args {
     #[command(flatten)]
     archive: ArchiveArgs,
-    /// Last entry to include, as an entry number, an RFC 3339 time or `end`.
-    #[arg(long, value_name = "ENTRY|TIME|end")]
+    /// Last entry to include, as an entry number, a time with its offset, a date or `end`. A date
+    /// includes that whole day in UTC.
+    #[arg(long, value_name = "ENTRY|TIME|end", value_parser = Point::until)]
     until: Point,
     /// A new or empty directory for the backup.
     #[arg(long, value_name = "BACKUP")]
