@@ -244,7 +244,7 @@ impl fmt::Display for Failure {
             write!(f, "error: {}", text::escape(&self.what))?;
         } else {
             // Indented, a newline in a file name can't start what looks like another message.
-            write!(f, "error: {}", self.what.replace('\n', "\n  "))?;
+            write!(f, "error: {}", self.what.trim_end().replace('\n', "\n  "))?;
         }
         for detail in [&self.note, &self.advice].into_iter().flatten() {
             write!(f, "\n  {}", detail.replace('\n', "\n  "))?;
