@@ -217,7 +217,7 @@ pub mod __private {
     pub use serde;
 
     use crate::client::CallErrorKind;
-    use crate::{CallError, Context, Executed, Service};
+    use crate::{CallError, Context, Executed, QueryContext, Service};
 
     /// Runs a write that returns `T`, in a transaction if that is a `Result`.
     ///
@@ -249,6 +249,62 @@ pub mod __private {
     }
 
     impl<T> Infallible<T> for Write<T> {}
+
+    /// A type that a method can borrow as an argument. This exists for its error message.
+    #[diagnostic::on_unimplemented(
+        message = "`&{Self}` can't be an argument",
+        note = "clients copy it into a request, so it needs `Clone`, `Serialize` and `Deserialize`",
+        note = "if this is the context, put it last, as `&QueryContext` or `&mut Context<'_>`"
+    )]
+    pub trait BorrowedArgument {}
+
+    #[diagnostic::do_not_recommend]
+    impl<T: ToOwned<Owned: serde::Serialize> + ?Sized> BorrowedArgument for T {}
+
+    #[inline]
+    pub fn copy_argument<T: BorrowedArgument + ToOwned + ?Sized>(argument: &T) -> T::Owned {
+        argument.to_owned()
+    }
+
+    /// A type in which a method can take the context `C`. A coercion would do the same, but its
+    /// error couldn't say why the macro passes a context.
+    #[diagnostic::on_unimplemented(
+        message = "`{Self}` is in the place of the context, which is `{C}`",
+        note = "a last parameter that is `&mut` or `&QueryContext` receives the context, whose \
+                second type parameter is the service's `type Event`",
+        note = "if this is an argument that clients pass, take it by value"
+    )]
+    pub trait ContextParameter<C> {
+        fn pass(context: C) -> Self;
+    }
+
+    #[diagnostic::do_not_recommend]
+    impl<'a, 'b, E> ContextParameter<&'a mut Context<'b, E>> for &'a mut Context<'b, E> {
+        fn pass(context: Self) -> Self {
+            context
+        }
+    }
+
+    #[diagnostic::do_not_recommend]
+    impl<'a, 'b, E> ContextParameter<&'a mut Context<'b, E>> for &'a Context<'b, E> {
+        fn pass(context: &'a mut Context<'b, E>) -> Self {
+            context
+        }
+    }
+
+    #[diagnostic::do_not_recommend]
+    impl<'a, E> ContextParameter<&'a mut Context<'_, E>> for &'a QueryContext {
+        fn pass(context: &'a mut Context<'_, E>) -> Self {
+            context
+        }
+    }
+
+    #[diagnostic::do_not_recommend]
+    impl<'a> ContextParameter<&'a QueryContext> for &'a QueryContext {
+        fn pass(context: Self) -> Self {
+            context
+        }
+    }
 
     pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
         *value == T::default()

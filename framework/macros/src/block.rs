@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use proc_macro2::TokenStream;
 use quote::format_ident;
 use syn::ext::IdentExt as _;
-use syn::{Error, Ident, ImplItem, ImplItemFn, Item, ItemImpl, Result, Type, Visibility};
+use syn::{Error, Ident, ImplItem, ImplItemFn, ItemImpl, PatType, Result, Type, Visibility};
 
 use crate::companion::{Companion, Purpose};
-use crate::method::{Form, Method, remove_attributes};
+use crate::lints;
+use crate::method::{Form, Method, remove_attributes, typed_parameters};
+use crate::types::{as_path, is_plain_context, is_write_context};
 
 /// The functions that move to the `Service` implementation unchanged.
 const CALLBACKS: [&str; 8] = [
@@ -27,6 +29,9 @@ pub(crate) struct Block {
     inherent: ItemImpl,
     /// The last segment of the service's path.
     name: Ident,
+    allowed_lints: TokenStream,
+    /// Whether some signature shows that a plain `Context` is ours, and not a type of the user.
+    imports_context: bool,
     /// In the order of the source.
     methods: Vec<Method>,
     companions: Vec<Companion>,
@@ -36,23 +41,14 @@ pub(crate) struct Block {
 
 impl Block {
     /// Fails only if nothing can be generated. Other mistakes go to [`errors`](Self::errors).
-    pub(crate) fn parse(arguments: TokenStream, item: TokenStream) -> Result<Self> {
-        if !arguments.is_empty() {
-            let message = "`#[service]` takes no arguments";
-            return Err(Error::new_spanned(arguments, message));
-        }
-        let mut inherent = match syn::parse2(item)? {
-            Item::Impl(block) if block.trait_.is_none() => block,
-            other => {
-                let message = "`#[service]` belongs on the state's own `impl` block";
-                return Err(Error::new_spanned(other, message));
-            }
-        };
-
+    pub(crate) fn parse(mut inherent: ItemImpl) -> Result<Self> {
+        let allowed_lints = lints::allowed_in(&inherent);
         let items = std::mem::take(&mut inherent.items);
         let mut block = Self {
             name: service_name(&inherent)?,
             inherent,
+            allowed_lints,
+            imports_context: items.iter().any(takes_imported_context),
             methods: Vec::new(),
             companions: Vec::new(),
             trait_items: Vec::new(),
@@ -64,6 +60,15 @@ impl Block {
             }
         }
         block.check();
+
+        // An expected lint may occur only in the items that have moved to the trait.
+        if !block.trait_items.is_empty() {
+            for attribute in &mut block.inherent.attrs {
+                if let Some(allow) = lints::as_allow(attribute) {
+                    attribute.meta = allow.meta;
+                }
+            }
+        }
         Ok(block)
     }
 
@@ -74,7 +79,7 @@ impl Block {
                 self.trait_items.push(version.into());
             }
             ImplItem::Type(event) if event.ident == "Event" => self.trait_items.push(event.into()),
-            ImplItem::Fn(callback) if CALLBACKS.iter().any(|name| callback.sig.ident == name) => {
+            ImplItem::Fn(callback) if is_callback(&callback) => {
                 return self.add_callback(callback);
             }
             ImplItem::Fn(mut function) => {
@@ -107,9 +112,9 @@ impl Block {
             return Ok(());
         }
 
-        let is_public = matches!(function.vis, Visibility::Public(_));
-        if is_public && function.sig.receiver().is_some() {
-            self.methods.push(Method::parse(function)?);
+        if is_method(function) {
+            let method = Method::parse(function, self.state(), self.imports_context)?;
+            self.methods.push(method);
             return Ok(());
         }
 
@@ -168,12 +173,22 @@ impl Block {
         &self.name
     }
 
+    /// Returns the attributes that each generated item needs.
+    pub(crate) fn allowed_lints(&self) -> &TokenStream {
+        &self.allowed_lints
+    }
+
+    /// Returns the name of a generated type, which contains the service's.
+    pub(crate) fn type_name(&self, prefix: &str, suffix: &str) -> Ident {
+        lints::generated(&format_ident!("{prefix}{}{suffix}", self.name))
+    }
+
     pub(crate) fn request(&self) -> Ident {
-        format_ident!("{}Request", self.name)
+        self.type_name("", "Request")
     }
 
     pub(crate) fn reply(&self) -> Ident {
-        format_ident!("{}Reply", self.name)
+        self.type_name("", "Reply")
     }
 
     pub(crate) fn methods(&self) -> &[Method] {
@@ -202,17 +217,30 @@ fn service_name(block: &ItemImpl) -> Result<Ident> {
         return Err(Error::new_spanned(&block.generics, message));
     }
 
-    let mut state = &*block.self_ty;
-    // A type that comes from `macro_rules!` is wrapped in an invisible group.
-    while let Type::Group(group) = state {
-        state = &group.elem;
+    match as_path(&block.self_ty).and_then(|path| path.segments.last()) {
+        Some(last) => Ok(last.ident.clone()),
+        None => Err(Error::new_spanned(
+            &block.self_ty,
+            "expected the state's type",
+        )),
     }
-    if let Type::Path(path) = state
-        && let Some(last) = path.path.segments.last()
-    {
-        return Ok(last.ident.clone());
-    }
-    Err(Error::new_spanned(state, "expected the state's type"))
+}
+
+fn is_callback(function: &ImplItemFn) -> bool {
+    CALLBACKS.iter().any(|name| function.sig.ident == name)
+}
+
+fn is_method(function: &ImplItemFn) -> bool {
+    matches!(function.vis, Visibility::Public(_)) && function.sig.receiver().is_some()
+}
+
+fn takes_imported_context(item: &ImplItem) -> bool {
+    let ImplItem::Fn(function) = item else {
+        return false;
+    };
+    let is_context = |it: &PatType| is_write_context(&it.ty) && is_plain_context(&it.ty);
+    (is_method(function) || is_callback(function))
+        && typed_parameters(&function.sig).into_iter().any(is_context)
 }
 
 /// Records the routes and variants of `method`, and fails if another method has one of them.

@@ -8,23 +8,25 @@
 //! name in the methods' signatures.
 
 use proc_macro2::TokenStream;
-use quote::{format_ident, quote};
+use quote::quote;
 use syn::Ident;
 
 use crate::block::Block;
-use crate::messages::{allow_lints, parameters};
+use crate::messages::parameters;
 use crate::method::{Argument, Method};
 
 pub(crate) fn generate(block: &Block) -> TokenStream {
     let state = block.state();
-    let blocking = format_ident!("{}Client", block.name());
-    let asynchronous = format_ident!("Async{}Client", block.name());
+    let blocking = block.type_name("", "Client");
+    let asynchronous = block.type_name("Async", "Client");
     let blocking_client = blocking_client(block, &blocking);
     let async_client = async_client(block, &asynchronous);
+    let allow = block.allowed_lints();
     quote! {
         #blocking_client
         #async_client
 
+        #allow
         impl ::hovercraft::methods::Methods for #state {
             type Client<__C> = #blocking<__C>;
             type AsyncClient<__C> = #asynchronous<__C>;
@@ -43,7 +45,7 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
         block.name()
     );
     let stubs = stubs(block, |method, request, unwrap| {
-        let name = method.name();
+        let name = method.ident();
         let parameters = parameters(method);
         let output = method.output();
         quote! {
@@ -63,21 +65,21 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
     let idempotent = quote! {
         pub fn idempotent(
             &mut self,
-            key: &str,
+            key: &::core::primitive::str,
         ) -> #client<::hovercraft::methods::Idempotent<&mut __C>> {
             #client(::hovercraft::methods::Idempotent::new(&mut self.0, key))
         }
     };
 
-    let allow = allow_lints();
+    let allow = block.allowed_lints();
     let connect = connect(block, client, &quote!(::hovercraft::Client));
     let channel = quote!(::hovercraft::methods::Channel<#state>);
-    let calls = calls(client, &channel, stubs, &idempotent);
+    let calls = calls(block, client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
     quote! {
         #[doc = #doc]
         #allow
-        #[derive(Clone, Debug)]
+        #[derive(::core::clone::Clone, ::core::fmt::Debug)]
         pub struct #client<__C = ::hovercraft::Client<#state>>(__C);
 
         #connect
@@ -97,7 +99,7 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
         block.name()
     );
     let stubs = stubs(block, |method, request, unwrap| {
-        let name = method.name();
+        let name = method.ident();
         let parameters = parameters(method);
         let output = method.output();
         quote! {
@@ -118,7 +120,10 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
     });
 
     let idempotent = quote! {
-        pub fn idempotent(&self, key: &str) -> #client<::hovercraft::methods::Idempotent<__C>>
+        pub fn idempotent(
+            &self,
+            key: &::core::primitive::str,
+        ) -> #client<::hovercraft::methods::Idempotent<__C>>
         where
             __C: ::core::clone::Clone,
         {
@@ -127,12 +132,17 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
         }
     };
 
-    let allow = allow_lints();
+    let allow = block.allowed_lints();
     let connect = connect(block, client, &quote!(::hovercraft::AsyncClient));
     let channel = quote!(::hovercraft::methods::AsyncChannel<#state>);
-    let calls = calls(client, &channel, stubs, &idempotent);
+    let calls = calls(block, client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
-    let definition = quote!(#[doc = #doc] #allow #[derive(Clone, Debug)] pub struct #client);
+    let definition = quote! {
+        #[doc = #doc]
+        #allow
+        #[derive(::core::clone::Clone, ::core::fmt::Debug)]
+        pub struct #client
+    };
     quote! {
         // Local reads are async without tokio.
         ::hovercraft::__if_tokio! {
@@ -148,12 +158,13 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
 
 /// Returns the `impl` blocks with the reads and the writes. Both require the `channel` trait.
 fn calls(
+    block: &Block,
     client: &Ident,
     channel: &TokenStream,
     (reads, writes): (Vec<TokenStream>, Vec<TokenStream>),
     idempotent: &TokenStream,
 ) -> TokenStream {
-    let allow = allow_lints();
+    let allow = block.allowed_lints();
     quote! {
         /// # Reads
         #allow
@@ -187,8 +198,8 @@ fn stubs(
     let mut writes = Vec::new();
 
     for method in block.methods() {
-        let name = method.name();
-        let arguments = method.arguments().iter().map(Argument::name);
+        let name = method.ident();
+        let arguments = method.arguments().iter().map(Argument::ident);
         let variant = method.first_form().variant();
         let unwrap = quote! {
             match __reply {
@@ -198,13 +209,18 @@ fn stubs(
         };
 
         let docs = method.docs();
+        // `missing_docs` also applies to macros, and the client is public even if the state isn't.
+        let has_text = docs.iter().any(|it| it.meta.require_name_value().is_ok());
+        let summary = format!("Calls `{}`.", method.name());
+        let summary = (!has_text).then(|| quote!(#[doc = #summary]));
+        let deprecated = method.deprecated();
         let stub = stub(method, quote!(#request::#name(#(#arguments),*)), unwrap);
         let list = if method.is_write() {
             &mut writes
         } else {
             &mut reads
         };
-        list.push(quote!(#(#docs)* #stub));
+        list.push(quote!(#summary #(#docs)* #deprecated #stub));
     }
     (reads, writes)
 }
@@ -216,7 +232,7 @@ fn connect(block: &Block, client: &Ident, untyped: &TokenStream) -> Option<Token
     }
 
     let state = block.state();
-    let allow = allow_lints();
+    let allow = block.allowed_lints();
     Some(quote! {
         #allow
         impl #client {

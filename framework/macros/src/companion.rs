@@ -1,8 +1,9 @@
 //! The functions marked `#[prefetch(…)]` or `#[read_view(…)]`, which accompany the named methods.
 
-use syn::{Attribute, Error, Ident, ImplItemFn, Pat, Result, Type};
+use syn::{Attribute, Error, Ident, ImplItemFn, Pat, Result};
 
 use crate::method::{Method, parse_names, typed_parameters};
+use crate::types::as_reference;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -45,7 +46,7 @@ impl Companion {
 
         let mut parameters = Vec::new();
         for parameter in typed_parameters(&function.sig) {
-            let (Pat::Ident(pattern), Type::Reference(_)) = (&*parameter.pat, &*parameter.ty)
+            let (Pat::Ident(pattern), Some(_)) = (&*parameter.pat, as_reference(&parameter.ty))
             else {
                 let message = "this must borrow one of the method's arguments, by its name";
                 return Err(Error::new_spanned(parameter, message));

@@ -2,13 +2,13 @@
 
 use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
+use syn::ImplItem;
 use syn::ext::IdentExt as _;
-use syn::spanned::Spanned as _;
-use syn::{Ident, ImplItem};
 
 use crate::block::Block;
 use crate::companion::Purpose;
-use crate::messages::{allow_lints, bind};
+use crate::lints::{as_allow, generated};
+use crate::messages::bind;
 use crate::method::{Argument, Form, Method};
 
 pub(crate) fn generate(block: &Block) -> TokenStream {
@@ -37,8 +37,10 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
         .and_then(|newest| check_version(block, *newest));
 
     // The user's callbacks keep their lints.
-    let allow = allow_lints();
+    let allowed_on_block = block.inherent().attrs.iter().filter_map(as_allow);
+    let allow = block.allowed_lints();
     quote! {
+        #(#allowed_on_block)*
         impl ::hovercraft::Service for #state {
             type Request = #request;
             type Reply = #reply;
@@ -64,7 +66,7 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
             }
 
             #allow
-            fn allow_over_quota(__request: &#request) -> bool {
+            fn allow_over_quota(__request: &#request) -> ::core::primitive::bool {
                 match __request {
                     #(#over_quota => true,)*
                     _ => false,
@@ -77,7 +79,6 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
                 __request: #request,
                 __context: &mut ::hovercraft::Context<'_, Self::Event>,
             ) -> #reply {
-                #[allow(unused_imports)]
                 use ::hovercraft::methods::__private::Infallible as _;
                 match __request {
                     #(#writes,)*
@@ -121,9 +122,8 @@ fn downgrades(block: &Block, method: &Method) -> Vec<TokenStream> {
     let arm = |(older, newer): (Form<'_>, Form<'_>)| {
         let added = newer.arguments().filter(|argument| !older.has(argument));
         let is_default = added.map(|argument| {
-            let name = argument.name();
-            let span = argument.declared().span();
-            quote_spanned!(span=> ::hovercraft::methods::__private::is_default(&#name))
+            let name = argument.ident();
+            quote_spanned!(argument.span()=> ::hovercraft::methods::__private::is_default(&#name))
         });
         let pattern = bind(block, newer);
         let request = bind(block, older);
@@ -141,16 +141,20 @@ fn downgrades(block: &Block, method: &Method) -> Vec<TokenStream> {
 /// Returns the match arm that executes `form`.
 fn call(block: &Block, form: Form<'_>) -> TokenStream {
     let method = form.method();
-    let name = method.name();
+    let name = method.ident();
     let values = method.arguments().iter().map(|argument| {
-        let borrow = argument.is_borrowed().then(|| quote!(&));
         let value = value_of(form, argument);
-        quote!(#borrow #value)
+        match argument.borrowed() {
+            Some(borrowed) => quote_spanned! {argument.span()=>
+                ::core::borrow::Borrow::<#borrowed>::borrow(&#value)
+            },
+            None => value,
+        }
     });
-    // If the event types differ, the error points at the parameter.
+    // If the parameter has the wrong type, the error points at it.
     let context = method.context().map(|span| {
-        let context = Ident::new("__context", Span::call_site().located_at(span));
-        quote!(#context)
+        let span = Span::call_site().located_at(span);
+        quote_spanned!(span=> ::hovercraft::methods::__private::ContextParameter::pass(__context))
     });
     let values = values.chain(context);
 
@@ -186,7 +190,7 @@ fn companion_calls(block: &Block, purpose: Purpose) -> Vec<TokenStream> {
         });
 
         let pattern = bind(block, form);
-        let name = companion.name();
+        let name = generated(companion.name());
         Some(quote!(#pattern => Self::#name(self, #(#values),*)))
     };
     block.forms().into_iter().filter_map(arm).collect()
@@ -194,12 +198,12 @@ fn companion_calls(block: &Block, purpose: Purpose) -> Vec<TokenStream> {
 
 /// A request in an older form has no value for the arguments that were added later.
 fn value_of(form: Form<'_>, argument: &Argument) -> TokenStream {
-    let name = argument.name();
+    let name = argument.ident();
     let owned = argument.owned();
     if form.has(argument) {
         quote!(#name)
     } else {
-        quote!(<#owned as ::core::default::Default>::default())
+        quote_spanned!(argument.span()=> <#owned as ::core::default::Default>::default())
     }
 }
 
@@ -248,8 +252,9 @@ fn check_version(block: &Block, newest: Form<'_>) -> Option<TokenStream> {
     let message = format!(
         "`{name}` uses `#[since({version})]`, so add `const VERSION: u32 = {version};` to the block"
     );
+    let allow = block.allowed_lints();
     Some(quote_spanned! {name.span()=>
-        #[allow(clippy::all)]
+        #allow
         const _: () = ::core::assert!(
             <#state as ::hovercraft::Service>::VERSION >= #version,
             #message

@@ -1,19 +1,25 @@
 //! The `#[hovercraft::service]` attribute, which turns an `impl` block into a replicated service.
 //!
-//! `block` parses the user's code into the types of `method`. From those, `messages` generates the
-//! request and reply enums, `dispatch` the `Service` implementation, and `clients` the typed
-//! clients. The `hovercraft` crate documents the attribute, and has what the generated code calls.
+//! Once `conditions` has resolved every `cfg`, `block` parses the user's code into the types of
+//! `method`. From those, `messages` generates the request and reply enums, `dispatch` the `Service`
+//! implementation, and `clients` the typed clients. The `hovercraft` crate documents the attribute,
+//! and has what the generated code calls.
 
 #![forbid(unsafe_code)]
 
 mod block;
 mod clients;
 mod companion;
+mod conditions;
 mod dispatch;
+mod lints;
 mod messages;
 mod method;
+mod types;
 
+use proc_macro2::TokenStream;
 use quote::quote;
+use syn::{Error, Item, Result};
 
 use crate::block::Block;
 
@@ -26,24 +32,40 @@ pub fn service(
     arguments: proc_macro::TokenStream,
     item: proc_macro::TokenStream,
 ) -> proc_macro::TokenStream {
-    let block = match Block::parse(arguments.into(), item.into()) {
-        Ok(block) => block,
-        Err(error) => return error.into_compile_error().into(),
+    let expanded = expand(arguments.into(), item.into());
+    expanded.unwrap_or_else(Error::into_compile_error).into()
+}
+
+fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
+    if !arguments.is_empty() {
+        let message = "`#[service]` takes no arguments";
+        return Err(Error::new_spanned(arguments, message));
+    }
+    let source = match syn::parse2(item)? {
+        Item::Impl(block) if block.trait_.is_none() => block,
+        other => {
+            let message = "`#[service]` belongs on the state's own `impl` block";
+            return Err(Error::new_spanned(other, message));
+        }
     };
+    if let Some(copies) = conditions::split(&source) {
+        return Ok(copies);
+    }
 
     // The rest is generated even if a method is invalid, so that its error is the only one.
-    let errors = block.errors().iter().map(syn::Error::to_compile_error);
+    let block = Block::parse(source)?;
+    let errors = block.errors().iter().map(Error::to_compile_error);
     let inherent = block.inherent();
     let messages = messages::generate(&block);
     let service = dispatch::generate(&block);
     let clients = clients::generate(&block);
-    quote! {
+    Ok(quote! {
         #(#errors)*
+        // We require `pub` on the methods even if the state is private.
         #[allow(unreachable_pub)]
         #inherent
         #messages
         #service
         #clients
-    }
-    .into()
+    })
 }

@@ -5,18 +5,10 @@ use quote::{quote, quote_spanned};
 use syn::spanned::Spanned as _;
 
 use crate::block::Block;
+use crate::lints::generated_at;
 use crate::method::{Argument, Form, Method};
 
-/// The generated items are public, because we can't see whether the state is. A binary rarely uses
-/// all of them, and the user can't act on lints about their style.
-pub(crate) fn allow_lints() -> TokenStream {
-    quote! {
-        #[allow(dead_code, missing_docs, private_bounds, private_interfaces, unreachable_patterns)]
-        #[allow(unreachable_code, unreachable_pub, unused_qualifications, unused_variables)]
-        #[allow(clippy::all, clippy::pedantic, clippy::nursery)]
-    }
-}
-
+/// The generated items are public, because we can't see whether the state is.
 pub(crate) fn generate(block: &Block) -> TokenStream {
     let request = block.request();
     let reply = block.reply();
@@ -33,7 +25,7 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
     let replies = first_forms.into_iter().map(reply_variant);
     let constructors = block.methods().iter().map(|it| constructor(block, it));
 
-    let allow = allow_lints();
+    let allow = block.allowed_lints();
     let derive = quote! {
         #[derive(::hovercraft::methods::__private::serde::Serialize)]
         #[derive(::hovercraft::methods::__private::serde::Deserialize)]
@@ -59,59 +51,73 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
 pub(crate) fn bind(block: &Block, form: Form<'_>) -> TokenStream {
     let request = block.request();
     let variant = form.variant();
-    let names = form.arguments().map(Argument::name);
+    let names = form.arguments().map(Argument::ident);
     quote!(#request::#variant { #(#names),* })
 }
 
 /// Returns the method's parameters, without `self` and the context.
 pub(crate) fn parameters(method: &Method) -> TokenStream {
-    let names = method.arguments().iter().map(Argument::name);
-    let types = method.arguments().iter().map(Argument::declared);
-    quote!(#(#names: #types),*)
+    let parameters = method.arguments().iter().map(|argument| {
+        let name = argument.ident();
+        let owned = argument.owned();
+        match argument.borrowed() {
+            Some(borrowed) => quote!(#name: &#borrowed),
+            None => quote!(#name: #owned),
+        }
+    });
+    quote!(#(#parameters),*)
 }
 
 fn request_variant(form: Form<'_>) -> TokenStream {
     let variant = form.variant();
     let wire_name = form.wire_name();
     let field = |argument: &Argument| {
-        let name = argument.name();
+        let name = argument.ident();
+        let doc = format!("The `{}` argument.", argument.name());
         let wire_name = argument.wire_name();
         let owned = argument.owned();
         let serde = argument.serde_attributes();
         // JSON calls are decoded in the newest form, whichever arguments they have.
         let is_added = !form.method().first_form().has(argument);
         let default = is_added.then(|| quote!(#[serde(default)]));
-        quote!(#[serde(rename = #wire_name)] #default #(#serde)* #name: #owned)
+        quote!(#[doc = #doc] #[serde(rename = #wire_name)] #default #(#serde)* #name: #owned)
     };
 
     let fields: Vec<_> = form.arguments().map(field).collect();
     let fields = (!fields.is_empty()).then(|| quote!({ #(#fields),* }));
-    quote!(#[serde(rename = #wire_name)] #variant #fields)
+    let doc = format!("A call of `{}`.", form.method().name());
+    quote!(#[doc = #doc] #[serde(rename = #wire_name)] #variant #fields)
 }
 
 fn reply_variant(form: Form<'_>) -> TokenStream {
     let variant = form.variant();
     let wire_name = form.wire_name();
     let output = form.method().output();
-    quote!(#[serde(rename = #wire_name)] #variant(#output))
+    // A tuple field has no name, so the parentheses are what marks it as generated.
+    let output = quote_spanned!(generated_at(output.span())=> (#output));
+    let doc = format!("The result of `{}`.", form.method().name());
+    quote!(#[doc = #doc] #[serde(rename = #wire_name)] #variant(#output))
 }
 
 fn constructor(block: &Block, method: &Method) -> TokenStream {
     let state = block.state();
     let newest = bind(block, method.forms().last().unwrap_or(method.first_form()));
 
-    let borrowed = method.arguments().iter().filter(|it| it.is_borrowed());
-    let copies = borrowed.map(|argument| {
-        let name = argument.name();
-        let span = argument.declared().span();
-        quote_spanned!(span=> let #name = ::std::borrow::ToOwned::to_owned(#name);)
+    let copies = method.arguments().iter().filter_map(|argument| {
+        let name = argument.ident();
+        let borrowed = argument.borrowed()?;
+        Some(quote_spanned! {argument.span()=>
+            let #name = ::hovercraft::methods::__private::copy_argument::<#borrowed>(#name);
+        })
     });
 
-    let name = method.name();
-    let doc = format!("Returns the request that calls `{name}`.");
+    let name = method.ident();
+    let doc = format!("Returns the request that calls `{}`.", method.name());
+    let deprecated = method.deprecated();
     let parameters = parameters(method);
     quote! {
         #[doc = #doc]
+        #deprecated
         pub fn #name(#parameters) -> Self {
             #(#copies)*
             <#state as ::hovercraft::Service>::oldest_form(#newest)

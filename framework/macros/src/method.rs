@@ -4,13 +4,17 @@ use std::collections::BTreeSet;
 
 use heck::ToUpperCamelCase as _;
 use proc_macro2::{Span, TokenStream, TokenTree};
-use quote::ToTokens;
 use syn::ext::IdentExt as _;
 use syn::punctuated::Punctuated;
 use syn::spanned::Spanned as _;
 use syn::{
-    Attribute, Error, FnArg, Ident, ImplItemFn, LitInt, Pat, PatType, Result, ReturnType,
-    Signature, Token, Type, parse_quote, parse_quote_spanned,
+    AttrStyle, Attribute, Error, FnArg, GenericParam, Ident, ImplItemFn, LitInt, Pat, PatType,
+    Result, ReturnType, Signature, Token, Type, parse_quote, parse_quote_spanned,
+};
+
+use crate::lints::{generated, generated_at};
+use crate::types::{
+    as_path, as_reference, in_message, is_plain_context, is_read_context, is_write_context,
 };
 
 pub(crate) struct Method {
@@ -18,6 +22,7 @@ pub(crate) struct Method {
     /// The names in `#[was(…)]`, oldest first.
     former_names: Vec<String>,
     docs: Vec<Attribute>,
+    deprecated: Option<Attribute>,
     since: u32,
     is_write: bool,
     is_allowed_over_quota: bool,
@@ -30,10 +35,9 @@ pub(crate) struct Method {
 pub(crate) struct Argument {
     name: Ident,
     wire_name: String,
-    /// The type as the method declares it, which may be a reference.
-    declared: Type,
-    /// The type in the request.
-    owned: Type,
+    /// The type that the method takes or, if `is_borrowed`, borrows.
+    ty: Type,
+    is_borrowed: bool,
     since: u32,
     serde: Vec<Attribute>,
 }
@@ -47,20 +51,23 @@ pub(crate) struct Form<'a> {
 
 impl Method {
     /// Parses `function`, and removes our attributes from it, even if it is invalid.
-    pub(crate) fn parse(function: &mut ImplItemFn) -> Result<Self> {
+    pub(crate) fn parse(
+        function: &mut ImplItemFn,
+        state: &Type,
+        imports_context: bool,
+    ) -> Result<Self> {
         let original = function.clone();
         remove_attributes(function);
-        let ImplItemFn { attrs, sig, .. } = original;
-
-        check_signature(&sig)?;
-        if let Some(cfg) = find(&attrs, "cfg") {
-            let message = "a method can't be conditional, because every build of a service must \
-                           accept the same requests";
-            return Err(Error::new_spanned(cfg, message));
+        let ImplItemFn { mut attrs, sig, .. } = original;
+        // Those at the start of the body, such as `//!`, are copied to items that have no body.
+        for attribute in &mut attrs {
+            attribute.style = AttrStyle::Outer;
         }
 
+        check_signature(&sig)?;
         let since = parse_since(&attrs)?.unwrap_or(1);
-        let is_write = sig.receiver().is_some_and(|this| this.mutability.is_some());
+        let this = sig.receiver().and_then(|this| as_reference(&this.ty));
+        let is_write = this.is_some_and(|this| this.mutability.is_some());
         let over_quota = find(&attrs, "over_quota");
         if let Some(attribute) = over_quota.filter(|_| !is_write) {
             let message = "only writes need this, because the quota never refuses a read";
@@ -68,30 +75,43 @@ impl Method {
         }
 
         let mut parameters = typed_parameters(&sig);
-        let context = parameters.pop_if(|last| is_context(&last.ty));
-        if let Some(context) = context.filter(|context| !is_write && !is_read_only(&context.ty)) {
-            let message = "a read takes `&QueryContext`; to set timers or send events, make this \
-                           method a write with `&mut self`";
+        let can_write = |ty| is_write_context(ty) || (imports_context && is_plain_context(ty));
+        let context = parameters.pop_if(|last| can_write(&last.ty) || is_read_context(&last.ty));
+        if let Some(context) = context.filter(|context| !is_write && can_write(&context.ty)) {
+            let message = "a read's context is `&QueryContext`, and no argument can be `&mut`; to \
+                           set timers or send events, make this method a write with `&mut self`";
             return Err(Error::new_spanned(&context.ty, message));
         }
 
         let output = match &sig.output {
             ReturnType::Default => parse_quote!(()),
-            ReturnType::Type(_, output) => Type::clone(output),
+            ReturnType::Type(_, output) => in_message(output, state)?,
         };
-        check_owned(output.to_token_stream())?;
+
+        let mut arguments: Vec<Argument> = Vec::new();
+        for parameter in parameters {
+            if can_write(&parameter.ty) {
+                let message = "only the context can be borrowed mutably, and it must come last";
+                return Err(Error::new_spanned(&parameter.ty, message));
+            }
+            let argument = Argument::parse(parameter, since, state)?;
+            // Rust allows this if one of the names comes from `macro_rules!`.
+            if arguments.iter().any(|it| it.ident() == argument.ident()) {
+                let message = "another argument has this name, which HTTP clients use; rename one";
+                return Err(Error::new_spanned(argument.name, message));
+            }
+            arguments.push(argument);
+        }
 
         Ok(Self {
             name: sig.ident.clone(),
             former_names: parse_former_names(&attrs)?,
             docs: filter(&attrs, "doc"),
+            deprecated: find(&attrs, "deprecated").cloned(),
             since,
             is_write,
             is_allowed_over_quota: over_quota.is_some(),
-            arguments: parameters
-                .into_iter()
-                .map(|parameter| Argument::parse(parameter, since))
-                .collect::<Result<_>>()?,
+            arguments,
             context: context.map(|context| context.ty.span()),
             output,
         })
@@ -101,12 +121,21 @@ impl Method {
         &self.name
     }
 
+    /// Returns the name of the generated functions that call this method.
+    pub(crate) fn ident(&self) -> Ident {
+        generated(&self.name)
+    }
+
     pub(crate) fn former_names(&self) -> &[String] {
         &self.former_names
     }
 
     pub(crate) fn docs(&self) -> &[Attribute] {
         &self.docs
+    }
+
+    pub(crate) fn deprecated(&self) -> Option<&Attribute> {
+        self.deprecated.as_ref()
     }
 
     pub(crate) fn is_write(&self) -> bool {
@@ -149,21 +178,20 @@ impl Method {
 }
 
 impl Argument {
-    fn parse(parameter: &PatType, method_since: u32) -> Result<Self> {
+    fn parse(parameter: &PatType, method_since: u32, state: &Type) -> Result<Self> {
         let Pat::Ident(pattern) = &*parameter.pat else {
-            let message = "an argument needs a name, which HTTP clients use";
+            let message = "an argument needs a name, which HTTP clients use; write `_name` if it \
+                           is unused, and destructure it in the body";
             return Err(Error::new_spanned(&parameter.pat, message));
         };
-        if is_context(&parameter.ty) {
-            let message = "only the context can be borrowed mutably, and it must come last";
-            return Err(Error::new_spanned(&parameter.ty, message));
-        }
 
-        let owned = match &*parameter.ty {
-            Type::Reference(reference) => owned_type(&reference.elem),
-            other => other.clone(),
-        };
-        check_owned(owned.to_token_stream())?;
+        let reference = as_reference(&parameter.ty);
+        let lifetime = reference.and_then(|it| it.lifetime.as_ref());
+        if let Some(lifetime) = lifetime.filter(|it| it.ident == "static") {
+            let message = "an argument only lives as long as its call; remove `'static`";
+            return Err(Error::new_spanned(lifetime, message));
+        }
+        let ty = in_message(reference.map_or(&parameter.ty, |it| &it.elem), state)?;
 
         let since = parse_since(&parameter.attrs)?
             .unwrap_or(1)
@@ -185,8 +213,8 @@ impl Argument {
         Ok(Self {
             name,
             wire_name: first_name.unwrap_or(current_name),
-            declared: Type::clone(&parameter.ty),
-            owned,
+            ty,
+            is_borrowed: reference.is_some(),
             since,
             serde,
         })
@@ -196,20 +224,31 @@ impl Argument {
         &self.name
     }
 
+    /// Returns the name of its field and variables in the generated code.
+    pub(crate) fn ident(&self) -> Ident {
+        generated(&self.name)
+    }
+
     pub(crate) fn wire_name(&self) -> &str {
         &self.wire_name
     }
 
-    pub(crate) fn declared(&self) -> &Type {
-        &self.declared
+    /// Returns the span for code whose errors are about this argument's type.
+    pub(crate) fn span(&self) -> Span {
+        generated_at(self.ty.span())
     }
 
-    pub(crate) fn owned(&self) -> &Type {
-        &self.owned
+    /// Returns the type that the method borrows, unless it takes the argument by value.
+    pub(crate) fn borrowed(&self) -> Option<&Type> {
+        self.is_borrowed.then_some(&self.ty)
     }
 
-    pub(crate) fn is_borrowed(&self) -> bool {
-        matches!(self.declared, Type::Reference(_))
+    /// Returns the type in the request.
+    pub(crate) fn owned(&self) -> Type {
+        match self.borrowed() {
+            Some(ty) => parse_quote_spanned!(self.span()=> <#ty as ::std::borrow::ToOwned>::Owned),
+            None => self.ty.clone(),
+        }
     }
 
     pub(crate) fn serde_attributes(&self) -> &[Attribute] {
@@ -238,7 +277,8 @@ impl<'a> Form<'a> {
     /// Returns the variant's name in Rust.
     pub(crate) fn variant(self) -> Ident {
         let name = &self.method.name;
-        Ident::new(&self.variant_name(&name.unraw().to_string()), name.span())
+        let variant = self.variant_name(&name.unraw().to_string());
+        Ident::new(&variant, generated_at(name.span()))
     }
 
     /// Returns the variant's name for serde, which a rename doesn't change.
@@ -310,11 +350,18 @@ fn check_signature(signature: &Signature) -> Result<()> {
                        consumer do the I/O";
         return Err(Error::new_spanned(keyword, message));
     }
-    if let Some(this) = signature.receiver().filter(|this| this.reference.is_none()) {
+    if let Some(keyword) = signature.unsafety {
+        let message = "any client can call this method with any arguments, so it can't be `unsafe`";
+        return Err(Error::new_spanned(keyword, message));
+    }
+    if let Some(this) = signature.receiver()
+        && !as_reference(&this.ty).is_some_and(|it| is_self(&it.elem))
+    {
         let message = "a read takes `&self`, and a write takes `&mut self`";
         return Err(Error::new_spanned(this, message));
     }
-    if !signature.generics.params.is_empty() {
+    let is_lifetime = |it| matches!(it, &GenericParam::Lifetime(_));
+    if !signature.generics.params.iter().all(is_lifetime) {
         let message = "a method can't be generic, because its requests need one type";
         return Err(Error::new_spanned(&signature.generics, message));
     }
@@ -331,72 +378,20 @@ fn check_signature(signature: &Signature) -> Result<()> {
     Ok(())
 }
 
-/// Rejects types that can't be part of a message, which rustc would report inside generated code.
-fn check_owned(tokens: TokenStream) -> Result<()> {
-    for token in tokens {
-        let message = match &token {
-            TokenTree::Group(group) => {
-                check_owned(group.stream())?;
-                continue;
-            }
-            TokenTree::Punct(punct) if matches!(punct.as_char(), '&' | '\'') => {
-                "this value is sent over the network, so it can't borrow; use an owned type such \
-                 as `String` or `Vec`"
-            }
-            TokenTree::Ident(name) if name == "impl" || name == "dyn" => {
-                "this value is sent over the network, so it needs a concrete type"
-            }
-            TokenTree::Ident(name) if name == "Self" => {
-                "clients use this type too, so write the service's name instead of `Self`"
-            }
-            _ => continue,
-        };
-        return Err(Error::new(token.span(), message));
-    }
-    Ok(())
-}
-
-fn owned_type(borrowed: &Type) -> Type {
-    let span = borrowed.span();
-    match borrowed {
-        Type::Path(path) if path.path.is_ident("str") => {
-            parse_quote_spanned!(span=> ::std::string::String)
-        }
-        Type::Slice(slice) => {
-            let item = &slice.elem;
-            parse_quote_spanned!(span=> ::std::vec::Vec<#item>)
-        }
-        other => other.clone(),
-    }
-}
-
-/// No argument can be borrowed mutably, so this also recognizes an alias of `Context`.
-fn is_context(ty: &Type) -> bool {
-    matches!(ty, Type::Reference(reference) if reference.mutability.is_some())
-        || refers_to(ty, "Context")
-        || refers_to(ty, "QueryContext")
-}
-
-fn is_read_only(context: &Type) -> bool {
-    matches!(context, Type::Reference(reference) if reference.mutability.is_none())
-        && refers_to(context, "QueryContext")
-}
-
-fn refers_to(ty: &Type, name: &str) -> bool {
-    let Type::Reference(reference) = ty else {
-        return false;
-    };
-    let Type::Path(path) = &*reference.elem else {
-        return false;
-    };
-    let last = path.path.segments.last();
-    last.is_some_and(|segment| segment.ident == name)
+fn is_self(ty: &Type) -> bool {
+    as_path(ty).is_some_and(|path| path.is_ident("Self"))
 }
 
 fn sets_default(serde: &Attribute) -> bool {
-    let is_default = |token| matches!(token, TokenTree::Ident(name) if name == "default");
+    fn has_default(tokens: TokenStream) -> bool {
+        tokens.into_iter().any(|token| match token {
+            TokenTree::Ident(name) => name == "default",
+            TokenTree::Group(group) => has_default(group.stream()),
+            _ => false,
+        })
+    }
     let list = serde.meta.require_list();
-    list.is_ok_and(|list| list.tokens.clone().into_iter().any(is_default))
+    list.is_ok_and(|list| has_default(list.tokens.clone()))
 }
 
 fn parse_since(attributes: &[Attribute]) -> Result<Option<u32>> {

@@ -13,6 +13,8 @@ mod local_reads;
 mod methods;
 mod requests;
 mod restarts;
+#[cfg(not(loom))]
+mod signatures;
 mod slow_reads;
 mod start_errors;
 mod supervision;

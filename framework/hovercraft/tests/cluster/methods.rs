@@ -254,26 +254,3 @@ fn a_client_sends_the_oldest_form_that_has_its_arguments() -> Result<(), CallErr
     }
     Ok(())
 }
-
-/// The clients' type parameter must not shadow this type.
-#[derive(Default, PartialEq, Debug, Serialize, Deserialize)]
-struct C(u32);
-
-#[derive(Default, Serialize, Deserialize)]
-struct Shelf {
-    item: C,
-}
-
-#[hovercraft::service]
-impl Shelf {
-    pub fn swap(&mut self, item: C) -> C {
-        std::mem::replace(&mut self.item, item)
-    }
-}
-
-#[test]
-fn a_method_can_use_a_type_called_c() -> Result<(), CallError> {
-    let mut shelf = ShelfClient::from(Harness::new(Shelf::default));
-    assert_eq!(shelf.swap(C(1))?, C(0));
-    Ok(())
-}

@@ -29,8 +29,9 @@ impl Shop {
 
     pub fn timer(&mut self, _id: u64, _context: &mut Context) {}
 
-    #[cfg(test)]
-    pub fn is_conditional(&self) {}
+    pub fn keeps_its_argument(&self, _value: &'static str) {}
+
+    pub unsafe fn trusts_its_caller(&self) {}
 }
 
 fn main() {}

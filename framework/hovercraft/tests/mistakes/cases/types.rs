@@ -8,6 +8,8 @@ impl Shop {
     type Event = u32;
 
     pub fn order(&mut self, _context: &mut Context) {}
+
+    pub fn fill(&mut self, _buffer: &mut Vec<u8>) {}
 }
 
 fn write_locally(node: &Node<Shop>) {
