@@ -287,11 +287,9 @@ impl<S: Interface> Node<S> {
         position: Position,
         request: &S::Request,
     ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<'a, S> {
-        let reply = self
-            .supervisor
-            .replica()
-            .read(S::encode_request(request), position);
-        async move { decode_reply::<S>(reply.await?) }
+        let replica = self.supervisor.replica();
+        let reply = S::try_encode_request(request).map(|request| replica.read(request, position));
+        async move { decode_reply::<S>(reply?.await?) }
     }
 
     /// Like [`read_stale`](Self::read_stale), but blocks the thread.
@@ -306,7 +304,7 @@ impl<S: Interface> Node<S> {
         request: &S::Request,
     ) -> Result<S::Reply, CallError> {
         let replica = self.supervisor.replica();
-        let reply = replica.blocking_read(S::encode_request(request), position)?;
+        let reply = replica.blocking_read(S::try_encode_request(request)?, position)?;
         decode_reply::<S>(reply)
     }
 }

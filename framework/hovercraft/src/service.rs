@@ -109,9 +109,9 @@ pub use bytes::Bytes;
 pub use hovercraft_core::service::{
     AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Interface, IntoStateMachine,
     InvalidMetric, Labeled, MIGRATION_TIMER, Message, MetricValue, Metrics, Migration, NESTING_MAX,
-    Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply, SnapshotView,
-    StateMachine, TIMERS_MAX, Timeline, TooManyTimers, Typed, UnixTimeError, Valuewise, decode,
-    decode_message, encode, encoded_len, partition_of, stop_node,
+    Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Random, Reply,
+    SnapshotView, StateMachine, TIMERS_MAX, Timeline, TooManyTimers, Typed, UnixTimeError,
+    Valuewise, decode, decode_message, encode, encoded_len, partition_of, stop_node,
 };
 
 #[doc(no_inline)]

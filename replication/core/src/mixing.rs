@@ -1,7 +1,7 @@
 //! A fast hash that is stable across platforms and versions. It is unkeyed, so not safe against
 //! chosen inputs.
 
-const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(crate) const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Independent lanes let the CPU overlap the multiplications.
 const LANE_SEEDS: [u64; 4] = [
     0xa076_1d64_78bd_642f,
@@ -71,7 +71,7 @@ const fn folded_multiply(a: u64, b: u64) -> u64 {
 }
 
 /// The SplitMix64 finalizer.
-const fn finish(mut word: u64) -> u64 {
+pub(crate) const fn finish(mut word: u64) -> u64 {
     word ^= word >> 30;
     word = word.wrapping_mul(0xbf58_476d_1ce4_e5b9);
     word ^= word >> 27;

@@ -24,7 +24,7 @@ pub const SKIPPED: &str = "the request was skipped by decision of the operator";
 /// Stands in for a refusal evicted from the reply cache.
 pub const REASON_EVICTED: &str = "the nodes no longer know the reason";
 
-/// Prefix for a reply that is too large or too deeply nested.
+/// Prefix for a reply that is too large, too deeply nested or not encodable.
 pub(crate) const REPLY_TOO_LARGE: &str = "executed, but the reply ";
 
 /// For a retry whose cached reply was dropped by a migration.
@@ -84,6 +84,8 @@ pub enum CallErrorKind {
     OverQuota,
     /// The encoded request exceeds `limits.request_max`. Not executed.
     RequestTooLarge,
+    /// The request cannot be encoded, or would not arrive unchanged. Not executed.
+    InvalidRequest,
     /// The idempotency key is empty, too long, or not printable ASCII. Not executed.
     InvalidIdempotencyKey,
     /// The idempotency key was already used for a different request. Not executed.
@@ -100,7 +102,7 @@ pub enum CallErrorKind {
     Misclassified,
     /// A `StateMachine` responded with `Reply::fail`. Executed.
     Service,
-    /// The reply exceeds `limits.reply_max`, or is nested too deeply. Executed.
+    /// The reply exceeds `limits.reply_max`, is nested too deeply, or cannot be encoded. Executed.
     ReplyTooLarge,
     /// The cluster no longer has the reply. Executed.
     ReplyLost,

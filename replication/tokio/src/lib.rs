@@ -147,7 +147,10 @@ impl<S: Interface> AsyncClient<S> {
         &self,
         request: &S::Request,
     ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
-        self.run(S::classify(request), Ok(S::encode_request(request)))
+        self.run(
+            S::classify(request),
+            S::try_encode_request(request).map_err(CallError::from),
+        )
     }
 
     /// Returns the log position of the latest reply to any clone, or the default if there is none
@@ -284,7 +287,7 @@ impl<S: Service> AsyncClient<S> {
     ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
         let encoded = match key {
             Some(key) => encode_idempotent::<S>(key, request),
-            None => Ok(S::encode_request(request)),
+            None => S::try_encode_request(request).map_err(CallError::from),
         };
         self.run(<S as Service>::classify(request), encoded)
     }

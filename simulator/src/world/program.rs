@@ -33,6 +33,7 @@ impl Program {
         let sample: Box<dyn Machine> = make(0).into();
         let versions = sample
             .versions(SERVICE_NAME)
+            .and_then(Versions::into_flawless)
             .unwrap_or_else(|error| panic!("{error}"));
         Self::from_parts(
             Box::new(move |id| make(id).into()),

@@ -43,6 +43,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let reports: Vec<_> = interval.nodes.iter().map(|node| &node.now).collect();
     let mut findings = Vec::from_iter(check_single_cluster(reports.iter().copied()));
     findings.extend(reports.iter().copied().find_map(check_rollback_safety));
+    findings.extend(reports.iter().copied().find_map(check_build_flaw));
     findings.extend(interval.leader().and_then(check_quota_usage));
     for node in &interval.nodes {
         diagnose_node(interval, node, &mut findings);
@@ -450,7 +451,7 @@ fn check_snapshot_failures(node: &Activity) -> Option<Finding> {
     );
     let todo = "Read its log for the service's error. If an upgrade is in progress, complete it or \
                 roll back.";
-    Some(Warning.of("SnapshotFailed", what).todo(todo))
+    Some(Critical.of("SnapshotFailed", what).todo(todo))
 }
 
 fn check_clock_jump(node: &Activity) -> Option<Finding> {
@@ -594,6 +595,16 @@ pub(crate) fn check_rollback_safety(report: &StatusReport) -> Option<Finding> {
     let todo = "Do not roll back to that binary. Complete the upgrade with `hovercraft cluster \
                 upgrade release`.";
     Some(Warning.of("RollbackUnsafe", what).todo(todo))
+}
+
+fn check_build_flaw(report: &StatusReport) -> Option<Finding> {
+    let what = format!(
+        "n{} declines format 2: {}",
+        report.node,
+        report.build_flaw.as_ref()?
+    );
+    let todo = "Fix the type, and roll out that build.";
+    Some(Critical.of("TypeLosesData", what).todo(todo))
 }
 
 fn check_leader_changes(interval: &Interval) -> Option<Finding> {

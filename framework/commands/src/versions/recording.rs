@@ -157,7 +157,9 @@ impl TrialCall {
 }
 
 fn context_at(index: u64, now: Instant, version: u32) -> QueryContext {
+    // Format 2 would change the bytes of a recorded NaN.
     QueryContext::at(index)
+        .in_format_1()
         .with_time(now)
         .with_version(version)
         .with_seed(hash(&index.to_le_bytes()))

@@ -115,7 +115,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         let reply = self
             .replica
             .get_mut()
-            .call(session, S::Interface::encode_request(request))?;
+            .call(session, S::Interface::try_encode_request(request)?)?;
         decode_reply::<S::Interface>(reply)
     }
 

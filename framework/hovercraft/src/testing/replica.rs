@@ -451,7 +451,7 @@ impl Replica {
         }
         match mistake {
             None => packets,
-            Some(Mistake::KeyOrder(reason)) => panic!("{reason}"),
+            Some(Mistake::Table(reason)) => panic!("{reason}"),
             Some(Mistake::NotUndone) => {
                 let methods = self.service().methods();
                 let method = request.and_then(|request| methods.method_of(&request));
@@ -534,6 +534,7 @@ impl Received {
 fn own_version(service: &dyn Machine) -> Arc<Descriptor> {
     let versions = service
         .versions("test")
+        .and_then(hovercraft_core::service::Versions::into_flawless)
         .unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
     Arc::clone(versions.own())
 }

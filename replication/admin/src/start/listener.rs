@@ -126,13 +126,17 @@ impl<'a> Listener<'a> {
         std::mem::take(&mut self.member_addresses)
     }
 
+    /// Whether nothing suggests that this node's cluster exists yet.
+    pub(super) fn may_be_new(&self) -> bool {
+        !self.has_heard_data && self.data == DataState::Empty && !self.config.join
+    }
+
     /// Records why the last join attempt failed, and logs the reason if it changed.
     pub(super) fn set_wait_reason(&mut self, wait: &WaitReason) {
         let is_silent = matches!(wait, WaitReason::NoNode);
-        let may_be_new = !self.has_heard_data && self.data == DataState::Empty && !self.config.join;
         let advice = if !is_silent {
             ""
-        } else if may_be_new {
+        } else if self.may_be_new() {
             ". If this cluster has never run, create it with `hovercraft cluster init`. Otherwise \
              start the nodes that have its data, or see `hovercraft cluster recover --help` if \
              there are none"
@@ -263,6 +267,10 @@ impl<'a> Listener<'a> {
                 "cannot create a cluster with {node}, because it is in contact with a node that \
                  already has data"
             ));
+        }
+
+        if let Err(flaw) = self.config.versions.check_flawless() {
+            return Err(format!("cannot create a cluster with {node}: {flaw}"));
         }
 
         let Some(membership) = first.with_boot_ids(boot_ids) else {

@@ -52,6 +52,8 @@ use refusal::WaitReason;
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a build that may not found a cluster looks for an existing one.
+const FLAWED_SEARCH_TIME: Duration = Duration::from_secs(1);
 
 /// What earlier runs left in the data directory. Empty in memory mode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -95,6 +97,10 @@ impl Mark {
 /// On `None`, the caller must use [`Start::run`].
 pub fn resume(config: &StartConfig, found: &DataDirState) -> Result<Option<Startup>, Refusal> {
     if !config.is_replicated {
+        config
+            .versions
+            .check_flawless()
+            .map_err(Refusal::Incompatible)?;
         return Ok(Some(
             config.startup(config.first_identity(), IdentitySource::New),
         ));
@@ -257,6 +263,7 @@ impl<'a> Start<'a> {
 
     /// Waits until this process is a member. `last` is the incarnation of its data, if any.
     async fn wait_until_member(&mut self, last: Option<Incarnation>) -> Result<Identity, Refusal> {
+        let started = self.listener().host().now();
         loop {
             let attempt = self.try_join(last).await;
             if let Some(identity) = self.listener().take_initial_identity() {
@@ -270,6 +277,15 @@ impl<'a> Start<'a> {
                 }
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
                 Err(JoinError::Wait(wait)) => self.listener().set_wait_reason(&wait),
+            }
+
+            // Nobody should wait for a `cluster init` that we would refuse. A node without data
+            // loses nothing by exiting, even if its cluster was only out of reach.
+            if let Err(flaw) = self.config.versions.check_flawless()
+                && self.listener().may_be_new()
+                && self.listener().host().now() >= started + FLAWED_SEARCH_TIME
+            {
+                return Err(Refusal::Incompatible(flaw));
             }
             // An interruption can be ignored here, because it also aborts the next attempt.
             _ = self.operator().sleep(JOIN_RETRY_DELAY).await;

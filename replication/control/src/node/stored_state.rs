@@ -5,7 +5,7 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
-use hovercraft_core::service::{Class, Descriptor, Machine, Versions};
+use hovercraft_core::service::{Class, Descriptor, Incompatibility, Machine, Versions};
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::load_newest;
@@ -41,6 +41,7 @@ pub struct StoredState {
     cluster_version: Option<Arc<Descriptor>>,
     lost_data: Option<String>,
     has_found_damage: bool,
+    flaw: Option<Incompatibility>,
 }
 
 #[derive(Clone, Debug)]
@@ -108,6 +109,7 @@ impl StoredState {
             cluster_version: None,
             lost_data: core.lost_data(),
             has_found_damage: false,
+            flaw: None,
         })
     }
 
@@ -123,6 +125,12 @@ impl StoredState {
     /// Returns whether [`try_with`](Self::try_with) has failed because the state is damaged.
     pub const fn has_found_damage(&self) -> bool {
         self.has_found_damage
+    }
+
+    /// Returns the [flaw](Versions::check_flawless) of the service that
+    /// [`try_with`](Self::try_with) has tried last.
+    pub const fn flaw(&self) -> Option<&Incompatibility> {
+        self.flaw.as_ref()
     }
 
     /// Returns the active version according to the running cluster, or else the stored data.
@@ -146,6 +154,7 @@ impl StoredState {
     ) -> Result<Arc<Descriptor>, String> {
         let versions = service.versions(name)?;
         let own_version = Arc::clone(versions.own());
+        self.flaw = versions.check_flawless().err();
         if let Some(running) = &self.cluster_version {
             versions.check(running).map_err(|error| error.to_string())?;
         }

@@ -3,16 +3,18 @@
 
 use std::io::{self, Write};
 
+use crate::Format;
 use crate::mixing::mix;
 use crate::panics::catch;
-use crate::service::Machine;
 use crate::service::table::scope;
+use crate::service::{Machine, Rules};
 
 /// Hashes a typed service's state, except for table rows, in the active version's layout. Returns
 /// `None` if serialization fails.
 ///
 /// Stored hashes and other releases depend on this value, so it must never change.
 pub(super) fn fingerprint(service: &dyn Machine) -> Option<u64> {
+    let _rules = Rules::enter(Format::FIRST);
     let mut histogram = ByteHistogram([0; 256]);
     catch(|| scope::inspect(|| service.view().write(&mut histogram))).ok()??;
     Some(mix(&histogram.0))

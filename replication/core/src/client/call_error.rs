@@ -8,7 +8,7 @@ use r2p2::client::{NotExecuted, Outcome, SubmitError};
 use super::last_error::LastError;
 use crate::applier::LocalReadError;
 use crate::reasons::{CallErrorKind, Executed, classify_failure};
-use crate::service::InvalidKey;
+use crate::service::{EncodeError, InvalidKey};
 
 /// Why a call failed, and whether the service executed its request.
 ///
@@ -210,6 +210,15 @@ impl From<SubmitError> for CallError {
             }
             SubmitError::TooLarge { limit, .. } => Self::request_too_large(limit),
         }
+    }
+}
+
+#[doc(hidden)]
+impl From<EncodeError> for CallError {
+    #[cold]
+    fn from(error: EncodeError) -> Self {
+        let reason = format!("it cannot be encoded: {error}");
+        Self::new(CallErrorKind::InvalidRequest, Executed::No, reason)
     }
 }
 

@@ -12,19 +12,19 @@
 //! Old and new binaries therefore give the same replies and can read each other's snapshots
 //! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 
-use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::BoxError;
-use super::codec::{DecodeError, decode, decode_request, encode, encode_append, encode_reply};
-use super::idempotency::{FrozenKeys, IdempotencyKeys, KeyUsage, KeyedWrite};
+use super::codec::{self, DecodeError, Encoding, decode, decode_request, encode_reply};
+use super::idempotency::{IdempotencyKeys, KeyUsage, KeyedWrite};
 use super::parallel::Filter;
 use super::schema::{
     Mapping, NewVariants, Rules, compare, decode_older, encode_older, uses_only_old_variants,
     visit_tables,
 };
+use super::state_view::StateView;
 use super::version::Schemas;
 use super::{
     Class, ClientId, Context, Descriptor, Machine, MethodTable, Metrics, Partitions, QueryContext,
@@ -188,20 +188,6 @@ impl<S: Service> Typed<S> {
         }
         Ok(())
     }
-
-    fn encode_state(&self, mut buffer: Vec<u8>) -> Result<Vec<u8>, String> {
-        let ActiveVersion::Older(older) = &self.active_version else {
-            encode_append(&mut buffer, &self.service);
-            return Ok(buffer);
-        };
-
-        encode_older(&self.service, &older.state, NewVariants::Refused, buffer).map_err(|why| {
-            format!(
-                "the previous binary could not read this state: {why}. The service must store \
-                     new variants only when `Context::version` is its own"
-            )
-        })
-    }
 }
 
 impl ActiveVersion {
@@ -226,7 +212,8 @@ impl OlderVersion {
             };
         };
 
-        let (new, tables) = Schemas::with_tables::<S>().expect(COMPATIBILITY_CHECKED);
+        let traced = Schemas::traced::<S>().expect(COMPATIBILITY_CHECKED);
+        let (new, tables) = (traced.schemas, traced.tables);
         let requests =
             compare(old.request(), new.request(), Rules::Message).expect(COMPATIBILITY_CHECKED);
         let state = compare(old.state(), new.state(), Rules::State).expect(COMPATIBILITY_CHECKED);
@@ -322,10 +309,8 @@ impl<S: Service> StateMachine for Typed<S> {
         }
 
         let _layouts = self.active_version.enter_layouts();
-        encode_reply(
-            &self.service.apply(value, &mut context.with_events()),
-            reply,
-        );
+        let value = self.service.apply(value, &mut context.with_events());
+        encode_reply(&value, context, reply);
         if let Some(write) = &keyed {
             self.idempotency_keys.record(context, write, reply);
         }
@@ -461,31 +446,21 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// Panics if the active version's layout can't represent the state.
+    /// Panics if the state can't be written in the active version's layout, or not read back.
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
-        if let ActiveVersion::Previous(previous) = &self.active_version {
-            let written = previous.view().write(&mut snapshot);
-            written.unwrap_or_else(|why| panic!("{why}"));
-            return snapshot;
-        }
-
-        let written = self.idempotency_keys.freeze().write(&mut snapshot);
-        written.expect("writing to a vector cannot fail");
-        self.encode_state(snapshot)
-            .unwrap_or_else(|why| panic!("{why}"))
+        let written = self.view().write(&mut snapshot);
+        written.unwrap_or_else(|why| panic!("{why}"));
+        snapshot
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        match &self.active_version {
-            ActiveVersion::Previous(previous) => previous.view(),
-            _ => Box::new(TypedView {
-                // The service's tables come first, so that they keep their numbers when the keys
-                // gain or lose one, and a checkpoint needn't rewrite the fields around them.
-                state: self.encode_state(Vec::new()),
-                keys: self.idempotency_keys.freeze(),
-            }),
-        }
+        let older = match &self.active_version {
+            ActiveVersion::Previous(previous) => return previous.view(),
+            ActiveVersion::Older(older) => Some(&older.state),
+            ActiveVersion::Unset | ActiveVersion::Own => None,
+        };
+        Box::new(StateView::of(&self.service, older, &self.idempotency_keys))
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
@@ -528,8 +503,9 @@ impl<S: Service> StateMachine for Typed<S> {
             && older.tables.differs_from_own()
         {
             let _layouts = self.active_version.enter_layouts();
-            self.service =
-                decode(&encode(&self.service)).expect("a service can decode its own state");
+            let state = Encoding::VERBATIM.encode(&self.service);
+            let state = state.unwrap_or_else(|why| codec::panic_unencodable::<S>(&why));
+            self.service = decode(&state).expect("a service can decode its own state");
         }
         self.restrict_workers();
     }
@@ -557,7 +533,12 @@ impl<S: Service> StateMachine for Typed<S> {
                 if older.state.added().is_some() && !mutated!(NewFieldsKept) =>
             {
                 let (state, tables) = scope::collect(|| {
-                    encode_older(&self.service, &older.state, NewVariants::Kept, Vec::new())
+                    encode_older(
+                        &self.service,
+                        &older.state,
+                        NewVariants::Kept,
+                        Encoding::VERBATIM,
+                    )
                 });
                 let new_tables = OlderVersion::of::<S>(to).tables;
                 let _layouts = Arc::new(older.tables.for_upgrade_to(&new_tables)).enter();
@@ -607,21 +588,8 @@ pub(super) fn execute_read<S: Service>(
     reply: &mut Reply,
 ) {
     match S::classify(&request) {
-        Class::Read => encode_reply(&service.query(request, context), reply),
+        Class::Read => encode_reply(&service.query(request, context), context, reply),
         Class::Write => reply.fail_misclassified(MISCLASSIFIED),
-    }
-}
-
-struct TypedView {
-    keys: FrozenKeys,
-    state: Result<Vec<u8>, String>,
-}
-
-impl SnapshotView for TypedView {
-    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        let state = self.state.map_err(io::Error::other)?;
-        self.keys.write(to)?;
-        to.write_all(&state)
     }
 }
 
@@ -633,7 +601,7 @@ mod tests {
 
     use super::*;
     use crate::reasons::KEY_REUSED;
-    use crate::service::{Effects, IntoStateMachine, NESTING_MAX, with_key};
+    use crate::service::{Effects, IntoStateMachine, NESTING_MAX, encode, with_key};
 
     #[derive(Default, Serialize, Deserialize)]
     struct Stock(BTreeMap<String, u32>);

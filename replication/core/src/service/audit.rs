@@ -11,9 +11,9 @@ thread_local! {
 /// A service bug that affects all replicas alike, so comparing them can't reveal it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// A table key's encoding sorts differently from its `Ord`. The message names the type and a
-    /// fix.
-    KeyOrder(String),
+    /// A table key's encoding sorts differently from its `Ord`, or a row can't be decoded. The
+    /// message names the type and a fix.
+    Table(String),
     /// A [transaction](super::Context::transaction) failed after changing state other than table
     /// rows, which can't be rolled back.
     NotUndone,

@@ -9,11 +9,13 @@ use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::audit::{self, Mistake};
-use super::codec::encode_event;
+use super::codec::{Encoding, encode_event};
+use super::random::Random;
 use super::time_use;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
+use crate::Format;
 use crate::mixing::mix;
 use crate::service::table::{ByteTable, UndoLog, scope};
 
@@ -214,6 +216,24 @@ impl QueryContext {
         self.key_budget
     }
 
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn in_format_1(self) -> Self {
+        Self {
+            key_budget: None,
+            ..self
+        }
+    }
+
+    /// The format whose rules the call follows.
+    #[inline]
+    pub(crate) const fn format(&self) -> Format {
+        match self.key_budget {
+            Some(_) => Format::SECOND,
+            None => Format::FIRST,
+        }
+    }
+
     /// Derives a separate seed for each partition that one session callback or upgrade runs on.
     pub(super) fn for_partition(self, number: u64) -> Self {
         self.with_seed(mix(&[self.seed(), number]))
@@ -383,7 +403,7 @@ impl QueryContext {
         self.version
     }
 
-    /// Returns a seed for a deterministic random number generator.
+    /// Returns a seed for a [`Random`]. In a write, [`Context::random`] is simpler.
     ///
     /// Every write, timer, session callback and upgrade gets its own seed. Seeds also differ
     /// between partitions and clusters, so they don't repeat after a restore.
@@ -466,12 +486,14 @@ pub struct Effects {
     /// The events sent by the current call, in order. The caller drains them after each call.
     pub messages: Vec<(ClientId, Bytes)>,
     ids_generated: u32,
+    generators_created: u32,
 }
 
 impl<'a, E> Context<'a, E> {
     #[doc(hidden)]
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
         effects.ids_generated = 0;
+        effects.generators_created = 0;
         Self {
             query_context: at,
             effects,
@@ -504,6 +526,26 @@ impl<'a, E> Context<'a, E> {
         // From the top: token (53 bits), counter (39) and random bits (36). The first two
         // make the id unique, unless a wrong clock makes tokens repeat.
         u128::from(self.token()) << 75 | u128::from(counter) << 36 | u128::from(self.seed() >> 28)
+    }
+
+    /// Returns a random number generator that gives the same results on every node, in every
+    /// release.
+    ///
+    /// Each call returns one with a different sequence, derived from the
+    /// [seed](QueryContext::seed).
+    ///
+    /// ```
+    /// # use hovercraft_core::service::{Context, Effects, QueryContext};
+    /// # let mut effects = Effects::default();
+    /// # let context = &mut Context::<()>::new(QueryContext::at(1), &mut effects);
+    /// let tickets = ["ada", "bob", "eve"];
+    /// let winner = context.random().choose(&tickets);
+    /// # assert!(winner.is_some());
+    /// ```
+    pub fn random(&mut self) -> Random {
+        let number = self.effects.generators_created;
+        self.effects.generators_created = number.wrapping_add(1);
+        Random::new(mix(&[self.seed(), number.into()]))
     }
 
     /// Lowers [`reply_max`](QueryContext::reply_max), for wrappers that add to the reply.
@@ -558,7 +600,7 @@ impl<'a, E> Context<'a, E> {
         write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         // When auditing, capture the state so that we can check the rollback.
-        let capture = |state: &S| scope::collect(|| postcard::to_allocvec(state));
+        let capture = |state: &S| scope::collect(|| Encoding::VERBATIM.encode(state));
         let state_before = audit::is_enabled().then(|| capture(state));
 
         let message_count = self.effects.messages.len();
@@ -680,13 +722,14 @@ impl<'a, E> Context<'a, E> {
 
     /// Sends an event to a client.
     ///
-    /// See [`send_bytes`](Self::send_bytes) for the delivery guarantees. The client can't decode an
-    /// event nested deeper than [`NESTING_MAX`](super::NESTING_MAX) levels.
+    /// See [`send_bytes`](Self::send_bytes) for the delivery guarantees. If the event can't be
+    /// encoded, or is nested deeper than [`NESTING_MAX`](super::NESTING_MAX) levels, the node logs
+    /// why, and the client gets a decoding error in its place.
     pub fn send(&mut self, client: ClientId, event: &E)
     where
         E: Serialize,
     {
-        self.send_bytes(client, encode_event(event));
+        self.send_bytes(client, encode_event(event, self));
     }
 }
 

@@ -1,7 +1,7 @@
 use crate::service::BoxError;
 use bytes::Bytes;
 
-use super::codec::{decode_message, encode};
+use super::codec::{EncodeError, decode_message, encode_request, panic_unencodable};
 use super::typed::Service;
 use super::{Class, ClientHello};
 
@@ -35,6 +35,12 @@ pub trait Interface: 'static {
     /// Encodes a request.
     fn encode_request(request: &Self::Request) -> Bytes;
 
+    /// Like [`encode_request`](Self::encode_request), but returns an error instead of panicking.
+    #[doc(hidden)]
+    fn try_encode_request(request: &Self::Request) -> Result<Bytes, EncodeError> {
+        Ok(Self::encode_request(request))
+    }
+
     /// Decodes a reply, or fails if the bytes are invalid.
     fn decode_reply(reply: Bytes) -> Result<Self::Reply, BoxError>;
 
@@ -56,7 +62,11 @@ impl<S: Service> Interface for S {
     }
 
     fn encode_request(request: &S::Request) -> Bytes {
-        encode(request)
+        encode_request(request).unwrap_or_else(|why| panic_unencodable::<S::Request>(&why))
+    }
+
+    fn try_encode_request(request: &S::Request) -> Result<Bytes, EncodeError> {
+        encode_request(request)
     }
 
     fn decode_reply(reply: Bytes) -> Result<S::Reply, BoxError> {

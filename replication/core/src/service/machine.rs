@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Class, ClientId, Context, Descriptor, KeyUsage, MethodTable, Metrics, Partitions, QueryContext,
-    Reply, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
+    Reply, Rules, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::service::table::Summary;
 
@@ -162,6 +162,7 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &mut Context<'_>) -> Result<(), String> {
+        let _rules = Rules::enter(context.format());
         self.0
             .upgrade(to, context)
             .map_err(|error| error.to_string())
@@ -176,6 +177,7 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
+        let _rules = Rules::enter(context.format());
         self.0.repeat_reply(request, context, reply)
     }
 
@@ -184,18 +186,22 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        let _rules = Rules::enter(context.format());
         self.0.apply(request, context, reply);
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        let _rules = Rules::enter(context.format());
         self.0.query(request, context, reply);
     }
 
     fn view_or_query(&self, request: &Bytes, short: ShortRead<'_>) -> Option<ViewOffer> {
+        let _rules = short.as_ref().map(|(at, _)| Rules::enter(at.format()));
         self.0.view_or_query(request, short)
     }
 
     fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {
+        let _rules = Rules::enter(context.format());
         self.0.begin(request, context, class)
     }
 
@@ -208,14 +214,17 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        let _rules = Rules::enter(context.format());
         self.0.timer(id, context);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        let _rules = Rules::enter(context.format());
         self.0.session_opened(client, context);
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        let _rules = Rules::enter(context.format());
         self.0.session_closed(client, reason, context);
     }
 

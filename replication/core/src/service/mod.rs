@@ -20,11 +20,12 @@ mod interface;
 mod machine;
 mod methods;
 mod metrics;
-mod nesting;
 mod parallel;
+mod random;
 mod read_view;
 mod reply;
 pub mod schema;
+mod state_view;
 pub(crate) mod table;
 #[doc(hidden)]
 pub mod time_use;
@@ -44,10 +45,12 @@ pub use table::ByteTable;
 use table::Summary;
 
 pub use adapter::Typed;
+pub use codec::{
+    DecodeError, KEY_LEN_MAX, Message, NESTING_MAX, decode, decode_message, encode, encoded_len,
+};
 #[doc(hidden)]
-pub use codec::decode_request;
-pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode, encoded_len};
-pub(crate) use codec::{encode_append, type_name, without_paths};
+pub use codec::{EncodeError, decode_request, encode_request, encode_row};
+pub(crate) use codec::{Encoding, Rules, type_name, without_paths};
 pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
 pub use idempotency::{
@@ -59,12 +62,12 @@ pub use machine::{Machine, is_read};
 #[doc(hidden)]
 pub use methods::{Form, Method, MethodTable};
 pub use metrics::{InvalidMetric, Labeled, MetricValue, Metrics};
-pub use nesting::NESTING_MAX;
 pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts,
     partition_of,
 };
+pub use random::Random;
 #[doc(hidden)]
 pub use read_view::{ReadView, ShortRead, ViewOffer, ViewRefusal};
 pub use reply::Reply;
@@ -93,7 +96,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// replicas will diverge. In particular, avoid:
 ///
 /// - clocks: use [`Context::now`](QueryContext::now);
-/// - self-seeded random number generators: use [`Context::seed`](QueryContext::seed);
+/// - random number generators from other crates: use [`Context::random`];
 /// - iterating over a [`HashMap`](std::collections::HashMap) or `HashSet`, whose order differs
 ///   between processes: use a `BTreeMap` or `BTreeSet`;
 /// - `f64::ln`, `sin`, `powf` and the like, whose last digit can differ between platforms, unlike

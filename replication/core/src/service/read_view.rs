@@ -5,7 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{QueryContext, Reply};
+use super::{QueryContext, Reply, Rules};
 use crate::panics::catch;
 
 /// Lets tables take part in a call of the service's `read_view`.
@@ -59,6 +59,7 @@ impl ViewOffer {
 
         let view = view.ok()??;
         Some(Self::View(Box::new(move |request, context, reply| {
+            let _rules = Rules::enter(context.format());
             query(&view, request, context, reply);
         })))
     }

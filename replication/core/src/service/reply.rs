@@ -49,6 +49,18 @@ impl Reply {
         }
     }
 
+    /// Like [`write`](Self::write), for the bytes that `append` adds to a buffer.
+    #[inline]
+    pub(super) fn write_with<R>(&mut self, append: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+        let result = append(&mut self.bytes);
+        if self.overflowed || self.bytes.len() > self.limit {
+            self.overflowed = true;
+            // The buffer is reused, and may now be of any size.
+            self.bytes = Vec::new();
+        }
+        result
+    }
+
     /// Replaces the reply with an error message, truncated to the limit.
     ///
     /// The client gets a `CallError` of kind `Service` with this message. A write counts as

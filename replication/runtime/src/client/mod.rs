@@ -29,7 +29,7 @@ mod network_changes;
 mod pipelined;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Interface, Service, check_key, encode, with_key};
+use hovercraft_core::service::{Interface, Service, check_key, encode_request, with_key};
 
 pub use blocking::Client;
 pub use connection::Connection;
@@ -44,7 +44,7 @@ pub use r2p2::client::{ActsFor, Class, ClientCounters, KeyRefusal, Notification,
 /// Encodes a request of `S` with an idempotency key. Fails if the key is invalid.
 pub fn encode_idempotent<S: Service>(key: &str, request: &S::Request) -> Result<Bytes, CallError> {
     check_key(key)?;
-    Ok(with_key(&encode(request), key))
+    Ok(with_key(&encode_request(request)?, key))
 }
 
 /// Decodes the reply to an executed request. Fails if it isn't a valid reply of `S`.

@@ -94,7 +94,7 @@ impl<S: Interface> PipelinedClient<S> {
     /// produces no completion.
     pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {
         let class = S::classify(request);
-        let body = S::encode_request(request);
+        let body = S::try_encode_request(request)?;
         self.connection.submit(class, body)
     }
 

@@ -67,7 +67,7 @@ pub(super) fn describe(
         Finding::Audited {
             call,
             done,
-            mistake: Mistake::KeyOrder(why),
+            mistake: Mistake::Table(why),
         } => {
             _ = write!(
                 what,

@@ -247,6 +247,7 @@ impl Build {
             let machine = self.machine();
             let versions = machine
                 .versions(SERVICE_NAME)
+                .and_then(Versions::into_flawless)
                 .unwrap_or_else(|error| panic!("{error}"));
             Traced {
                 versions: Arc::new(versions),

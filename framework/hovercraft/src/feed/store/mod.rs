@@ -1,7 +1,7 @@
 use std::fmt;
 
 use hovercraft_core::service::{
-    Message, NESTING_MAX, QueryContext, decode, decode_message, encode,
+    Message, NESTING_MAX, QueryContext, decode, decode_message, encode_row,
 };
 use hovercraft_core::table::Table;
 use serde::{Deserialize, Serialize};
@@ -98,7 +98,8 @@ impl<T: Message> Feed<T> {
     pub fn push(&mut self, event: T, context: &QueryContext) -> Result<Cursor, PushError> {
         // Encode the event as deeply nested as it will be in a reply. Each leading `1` is the
         // encoding of a `Some` around it.
-        let nested = encode(&([1_u8; REPLY_LEVELS], &event));
+        let mut nested = vec![1; REPLY_LEVELS];
+        encode_row(&mut nested, &event).map_err(|_| PushError::Undecodable)?;
         let bytes = &nested[REPLY_LEVELS..];
         if bytes.len() > EVENT_BYTES_MAX {
             return Err(PushError::TooLarge { bytes: bytes.len() });

@@ -48,6 +48,7 @@ impl Report<'_> {
         let committed = raft.committed_membership();
         let cluster = self.peers.cluster();
         let build = self.config.service.own();
+        let flaw = self.config.service.check_flawless().err();
         let is_unreplicated = self.config.mode == Mode::Unreplicated;
 
         let active = if is_unreplicated {
@@ -92,6 +93,7 @@ impl Report<'_> {
             } else {
                 settings.service_version()
             },
+            build_flaw: flaw.map(|flaw| flaw.to_string()),
             build_format: build.format().number().into(),
             active_format: active.format().number().into(),
             version_since: settings.version_since,

@@ -203,6 +203,9 @@ pub struct StatusReport {
     /// the upgrade completed.
     #[prost(string, optional, tag = "162")]
     pub premature_pair: Option<String>,
+    /// Why this build offers only format 1, if one of its types can't survive its encoding.
+    #[prost(string, optional, tag = "181")]
+    pub build_flaw: Option<String>,
     /// Newest [format](crate::Format) that this build supports.
     #[prost(uint32, tag = "137")]
     pub build_format: u32,

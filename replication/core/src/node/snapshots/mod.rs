@@ -458,8 +458,9 @@ impl Snapshots {
             tracing::error!(
                 %node, index, reason,
                 "the service cannot write its state. The node retries, but meanwhile its WAL \
-                 grows, backups fail, and other nodes cannot fetch its state. If an upgrade is \
-                 under way, complete it or roll it back"
+                 grows, backups fail, and other nodes cannot fetch its state. Fix the cause and \
+                 restart the nodes with that build. If an upgrade is under way, you can also \
+                 complete it or roll it back"
             );
         } else {
             out.counters_mut().snapshots_out_of_space += 1;

@@ -181,6 +181,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Loan for Parallel<S, Kind> {
         reply: &mut Reply,
     ) {
         let _layouts = self.filter.as_ref().map(|filter| filter.layouts.enter());
+        let _rules = crate::service::Rules::enter(context.format());
         Kind::execute(self, class, context, request, reply);
     }
 }

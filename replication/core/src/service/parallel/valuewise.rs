@@ -229,7 +229,8 @@ impl<S: ParallelService> Layer<S> for Valuewise {
         match class {
             Class::Read => execute_read(service, request, context, reply),
             Class::Write => {
-                encode_reply(&service.apply(request, &mut context.with_events()), reply)
+                let value = service.apply(request, &mut context.with_events());
+                encode_reply(&value, context, reply);
             }
         }
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use super::generate::generate_older;
 use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, encode_older};
-use crate::service::Message;
+use crate::service::{Encoding, Message};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Defaults {
@@ -36,7 +36,9 @@ impl Defaults {
         };
 
         for sample in generate_older::<T>(before, before_to_own) {
-            if let Ok(row) = encode_older(&sample, after_to_own, NewVariants::Kept, Vec::new()) {
+            if let Ok(row) =
+                encode_older(&sample, after_to_own, NewVariants::Kept, Encoding::VERBATIM)
+            {
                 defaults.collect_from_row(after, &row);
             }
         }

@@ -12,7 +12,7 @@ use super::trace::{PANICS_MAX, SAMPLE_STRINGS};
 use super::{Mapping, Primitive, Schema, Shape, ShapeId, UNIT};
 use crate::mixing::mix;
 use crate::panics::catch;
-use crate::service::{Message, encode_append, type_name};
+use crate::service::{Message, encode, type_name};
 
 const ATTEMPTS_MAX: u64 = 20_000;
 const INITIAL_VALUES: usize = 3;
@@ -205,12 +205,16 @@ impl Generator<'_> {
 
     fn choose_prefix(&mut self, path: u64, count: usize) -> usize {
         let chosen = self.choose(path, count, true);
-        encode_append(&mut self.bytes, &chosen);
+        self.append(&chosen);
         chosen
     }
 
+    fn append(&mut self, value: &impl serde::Serialize) {
+        self.bytes.extend(encode(value));
+    }
+
     fn write(&mut self, value: impl serde::Serialize + std::fmt::Debug) {
-        encode_append(&mut self.bytes, &value);
+        self.append(&value);
         self.description.push(format!("{value:?}"));
     }
 
@@ -295,7 +299,7 @@ impl Generator<'_> {
             bytes[index] = OPTIONS[self.choose(byte_path, OPTIONS.len(), false)];
         }
 
-        encode_append(&mut self.bytes, &bytes);
+        self.append(&bytes);
         let hex = bytes
             .iter()
             .fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}"));

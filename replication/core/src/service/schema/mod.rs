@@ -10,6 +10,7 @@
 mod compare;
 mod defaults;
 mod generate;
+mod known;
 mod read;
 mod search;
 #[cfg(test)]
@@ -24,12 +25,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Message;
-use crate::service::table::TableType;
 pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
 pub(crate) use defaults::Defaults;
 pub(crate) use generate::generate;
+pub(crate) use known::Known;
 pub(crate) use read::{decode_older, uses_only_old_variants};
-pub(crate) use write::{encode_older, visit_tables};
+pub(crate) use trace::{Traced, edge_samples};
+pub(crate) use write::{NEW_VARIANT, encode_older, visit_tables};
 
 /// The structure of a serde type, as a graph of [`Shape`]s. Recursive types form cycles.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -121,8 +123,9 @@ impl Names {
     }
 
     /// Returns the first name, which may be an alias.
+    #[inline]
     pub fn first(&self) -> &str {
-        self.iter().next().unwrap_or_default()
+        self.0.first().map_or("", String::as_str)
     }
 
     fn overlaps(&self, other: &Self) -> bool {
@@ -155,12 +158,18 @@ impl Schema {
     /// # Errors
     /// If postcard can't encode part of `T`, the message says which part and how to fix it.
     pub fn of<T: Message>() -> Result<Self, String> {
-        trace::trace_binary::<T>(false).map(|(schema, _)| schema)
+        let traced = Known::of::<T>().traced.as_ref()?;
+        Ok(traced.schema.clone())
     }
 
-    /// Also checks and returns the table types in the state.
-    pub(super) fn of_state<T: Message>() -> Result<(Self, Vec<(ShapeId, TableType)>), String> {
+    /// Also checks the table types in the state.
+    pub(super) fn of_state<T: Message>() -> Result<Traced, String> {
         trace::trace_binary::<T>(true)
+    }
+
+    #[inline]
+    pub(crate) fn shapes(&self) -> &[Shape] {
+        &self.shapes
     }
 
     pub(crate) fn key_and_row_schemas(&self, table: ShapeId) -> Option<[Self; 2]> {

@@ -1,44 +1,27 @@
 //! Encodes values in the layout of an older schema, or visits only the tables in that layout.
 
-use std::cell::Cell;
-
 use serde::ser::{self, Serialize, Serializer};
 
 use super::compare::Cursor;
 use super::search::{Filter, TablePaths, Unfiltered};
 use super::{Mapping, NewVariants, Schema};
+use crate::service::{EncodeError, Encoding};
 
-/// Why a value can't be encoded in an older layout.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum EncodeError {
-    #[error("it contains the new variant `{enum_name}::{variant}`")]
-    NewVariant {
-        enum_name: &'static str,
-        variant: &'static str,
-    },
-    #[error("{0}")]
-    Postcard(postcard::Error),
-}
+/// Starts the error for a variant that the older layout doesn't have.
+pub(crate) const NEW_VARIANT: &str = "it contains the new variant";
 
-/// Appends `value` to `to` in the older layout, omitting new fields.
+/// Encodes `value` in the older layout, omitting new fields.
 pub(crate) fn encode_older<T: Serialize>(
     value: &T,
     mapping: &Mapping,
     new_variants: NewVariants,
-    to: Vec<u8>,
+    encoding: Encoding<'_>,
 ) -> Result<Vec<u8>, EncodeError> {
-    let refused = &Cell::new(None);
     let place = Place {
         cursor: mapping.root_cursor(new_variants),
         filter: Unfiltered,
-        refused,
     };
-    postcard::to_extend(&InOlderLayout { value, place }, to).map_err(|error| match refused.get() {
-        Some(RefusedVariant { enum_name, variant }) => {
-            EncodeError::NewVariant { enum_name, variant }
-        }
-        None => EncodeError::Postcard(error),
-    })
+    encoding.encode(&InOlderLayout { value, place })
 }
 
 /// Serializes each table of `value` that isn't in a new field, and as little else as possible. The
@@ -49,11 +32,9 @@ pub(crate) fn visit_tables<T: Serialize>(
     mapping: &Mapping,
 ) -> Result<(), postcard::Error> {
     let paths = TablePaths::new(schema);
-    let refused = &Cell::new(None);
     let place = Place {
         cursor: mapping.root_cursor(NewVariants::Kept),
         filter: paths.search(Schema::ROOT),
-        refused,
     };
     crate::service::codec::try_encoded_len(&InOlderLayout { value, place }).map(drop)
 }
@@ -62,14 +43,6 @@ pub(crate) fn visit_tables<T: Serialize>(
 struct Place<'a, F> {
     cursor: Cursor<'a>,
     filter: F,
-    /// Kept here because postcard's errors carry no text.
-    refused: &'a Cell<Option<RefusedVariant>>,
-}
-
-#[derive(Clone, Copy)]
-struct RefusedVariant {
-    enum_name: &'static str,
-    variant: &'static str,
 }
 
 impl<F: Filter> Place<'_, F> {
@@ -78,7 +51,6 @@ impl<F: Filter> Place<'_, F> {
         Some(Self {
             cursor: self.cursor.part(position)?,
             filter: self.filter.field(position, len),
-            ..self
         })
     }
 
@@ -86,7 +58,6 @@ impl<F: Filter> Place<'_, F> {
         Self {
             cursor: self.cursor.part_or_identity(0),
             filter: self.filter.item(),
-            ..self
         }
     }
 
@@ -95,7 +66,6 @@ impl<F: Filter> Place<'_, F> {
         [0, 1].map(|position: usize| Self {
             cursor: self.cursor.part_or_identity(position),
             filter: filters[position],
-            ..self
         })
     }
 
@@ -106,16 +76,12 @@ impl<F: Filter> Place<'_, F> {
         variant: &'static str,
     ) -> Result<Self, E> {
         let Some(cursor) = self.cursor.variant(index) else {
-            self.refused.set(Some(RefusedVariant {
-                enum_name: name,
-                variant,
-            }));
-            return Err(E::custom("a new variant"));
+            let why = format!("{NEW_VARIANT} `{name}::{variant}`");
+            return Err(E::custom(why));
         };
         Ok(Self {
             cursor,
             filter: self.filter.variant(index),
-            ..self
         })
     }
 }
@@ -330,7 +296,11 @@ macro_rules! parts {
                 $place.map_or(Ok(()), |place| {
                     $writer.to.$method($($key,)? &InOlderLayout { value, place })
                 })
-            })*
+            }
+
+            $(fn skip_field(&mut self, $key: &'static str) -> Result<(), S::Error> {
+                self.advance().map_or(Ok(()), |_| self.to.skip_field($key))
+            })?)*
 
             fn end(self) -> Result<S::Ok, S::Error> {
                 self.to.end()

@@ -3,6 +3,7 @@
 //! We use the MyRocks format, as written by the `memcomparable` crate. Its deserializer claims to
 //! be human-readable and can't supply borrowed strings or bytes, so we only use it for primitives.
 
+use std::borrow::Borrow;
 use std::cell::Cell;
 
 use memcomparable::Error;
@@ -11,8 +12,8 @@ use serde::de::{DeserializeSeed, Deserializer, EnumAccess, SeqAccess, VariantAcc
 use serde::{Deserialize, Serialize};
 
 use crate::panics::catch;
-use crate::service::schema::{Schema, generate};
-use crate::service::{Message, type_name};
+use crate::service::schema::{Known, Schema, edge_samples, generate};
+use crate::service::{Encoding, Message, Rules, type_name};
 
 pub(super) const KEY_TYPE_ADVICE: &str = "Build the key from numbers, strings, bytes, UUIDs and \
     addresses, with a derived `Ord` and no explicit discriminants. For a time, a decimal or a \
@@ -57,10 +58,53 @@ fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
     }
 }
 
-/// Checks that encoding preserves the order of generated keys.
+/// Panics if `key` would share its row with a different key.
 ///
-/// The caller prefixes the error with the table's name.
-pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
+/// Generated keys can't show this, because decoding them leaves out the same things as encoding.
+#[inline]
+pub(super) fn guard_key<K: Message + Ord, Q: Borrow<K>>(key: impl FnOnce() -> Q) {
+    if Rules::guard_rows()
+        && !Known::of::<K>().is_lossless
+        && let Some(why) = find_loss(key().borrow())
+    {
+        panic!("a table cannot store this `{}`: {why}", type_name::<K>());
+    }
+}
+
+fn find_loss<K: Message + Ord>(key: &K) -> Option<String> {
+    let decoded = with_encoded_key(key, |bytes| catch(|| try_decode::<K>(bytes)));
+    if matches!(decoded, Ok(Ok(decoded)) if decoded.cmp(key).is_eq()) {
+        return None;
+    }
+
+    let encoding = Encoding::guarded(Known::of::<K>().schema());
+    Some(match encoding.encode(key) {
+        Err(why) => why.to_string(),
+        Ok(_) => "its stored form is that of a different key, so the two would share a row. A key \
+                  must not depend on what isn't stored, such as a skipped field, an IPv6 scope, \
+                  the sign of a zero or digits that serde rounds away. Clear that part first"
+            .to_owned(),
+    })
+}
+
+/// Checks that a table can have keys of type `K`, and returns any flaw that format 1 tolerates.
+///
+/// The caller prefixes both texts with the table's name.
+pub(super) fn check_key_type<K: Message + Ord>(schema: &Schema) -> Result<Option<String>, String> {
+    check_order::<K>(schema)?;
+    Ok(edge_samples::<K>().iter().find_map(|(key, place)| {
+        // The type itself may refuse to write a generated value.
+        memcomparable::to_vec(key).ok()?;
+        Some(format!(
+            "cannot store some keys of the type `{}`, such as one with {place}: {}",
+            type_name::<K>(),
+            catch(|| find_loss(key)).ok()??
+        ))
+    }))
+}
+
+/// Checks that encoding preserves the order of generated keys.
+fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
     let keys = generate::<K>(schema);
     if keys.is_empty() {
         tracing::warn!(

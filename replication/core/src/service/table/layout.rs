@@ -15,16 +15,16 @@
 
 use std::any::TypeId;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use super::key_codec::check_order;
+use super::key_codec::check_key_type;
 use super::{ByteTable, scope};
-use crate::panics::lock;
+use crate::service::codec::{self, panic_unencodable};
 use crate::service::schema::{
-    Defaults, Mapping, NewVariants, Rules, Schema, ShapeId, compare, decode_older, encode_older,
+    Defaults, Known, Mapping, NewVariants, Rules, Schema, ShapeId, compare, decode_older,
+    encode_older,
 };
-use crate::service::{Message, decode, encode, without_paths};
+use crate::service::{Encoding, Message, decode, encode, without_paths};
 
 /// Rows per layout to sanity-check when the row type gains fields, and on restore if a field has no
 /// recorded default.
@@ -36,8 +36,8 @@ const COMPATIBILITY_CHECKED: &str = "this build's state extends the active versi
 pub(crate) struct TableType {
     id: TypeId,
     name: fn() -> &'static str,
-    trace: fn() -> Result<[Schema; 2], String>,
-    check_order: fn(&Schema) -> Result<(), String>,
+    known: fn() -> [&'static Known; 2],
+    check_keys: fn(&Schema) -> Result<Option<String>, String>,
     defaults: fn(Mapping, [&Schema; 2], [&Mapping; 2]) -> Defaults,
     rewrite: Rewrite,
 }
@@ -50,25 +50,33 @@ impl TableType {
         Self {
             id: TypeId::of::<(K, V)>(),
             name: std::any::type_name::<super::Table<K, V>>,
-            trace: || Ok([Schema::of::<K>()?, Schema::of::<V>()?]),
-            check_order: check_order::<K>,
+            known: || [Known::of::<K>(), Known::of::<V>()],
+            check_keys: check_key_type::<K>,
             defaults: Defaults::of::<V>,
             rewrite: |row, [from, to]| {
                 let row = decode_older::<V>(row, from)?;
-                encode_older(&row, to, NewVariants::Kept, Vec::new())
+                encode_older(&row, to, NewVariants::Kept, Encoding::VERBATIM)
                     .map_err(|error| error.to_string())
             },
         }
     }
 
-    /// Checks that a table can store these types.
+    /// Checks that a table can store these types, and returns any flaw that format 1 tolerates.
     ///
-    /// The caller prefixes the error with the table's name.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        let schemas = self
-            .schemas()
-            .map_err(|why| format!("cannot store its rows: {why}"))?;
-        (self.check_order)(&schemas[0])
+    /// The caller prefixes both texts with the table's name.
+    pub(crate) fn check(&self) -> Result<Option<String>, String> {
+        let explain = |why: &String| format!("cannot store its rows: {why}");
+        let [keys, _] = self.schemas().map_err(|why| explain(&why))?;
+        let flaw = (self.known)()
+            .into_iter()
+            .find_map(|known| known.traced.as_ref().ok()?.flaw.as_ref())
+            .map(explain);
+
+        match (self.check_keys)(keys) {
+            Ok(key_flaw) => Ok(flaw.or(key_flaw)),
+            // A flaw is the more precise explanation.
+            Err(fatal) => Err(flaw.unwrap_or(fatal)),
+        }
     }
 
     /// Tests new fields on real rows, because a type that validates its input may reject all
@@ -104,14 +112,9 @@ impl TableType {
             .map_err(|why| format!("a stored row of a `{}` {why}", without_paths((self.name)())))
     }
 
-    fn schemas(&self) -> Result<Arc<[Schema; 2]>, String> {
-        static TRACED: Mutex<BTreeMap<TypeId, Arc<[Schema; 2]>>> = Mutex::new(BTreeMap::new());
-        if let Some(schemas) = lock(&TRACED).get(&self.id) {
-            return Ok(Arc::clone(schemas));
-        }
-
-        let schemas = Arc::new((self.trace)()?);
-        Ok(Arc::clone(lock(&TRACED).entry(self.id).or_insert(schemas)))
+    fn schemas(&self) -> Result<[&'static Schema; 2], String> {
+        let [keys, rows] = (self.known)().map(|known| known.traced.as_ref());
+        Ok([&keys?.schema, &rows?.schema])
     }
 }
 
@@ -196,10 +199,8 @@ impl ActiveLayouts {
         let layout_of = |&(id, table): &(ShapeId, TableType)| {
             let [key_schema, row_schema] = old.key_and_row_schemas(mapping.old_table(id)?)?;
             let schemas = table.schemas().ok()?;
-            let keys =
-                compare(&key_schema, &schemas[0], Rules::State).expect(COMPATIBILITY_CHECKED);
-            let rows =
-                compare(&row_schema, &schemas[1], Rules::State).expect(COMPATIBILITY_CHECKED);
+            let keys = compare(&key_schema, schemas[0], Rules::State).expect(COMPATIBILITY_CHECKED);
+            let rows = compare(&row_schema, schemas[1], Rules::State).expect(COMPATIBILITY_CHECKED);
             Some(Arc::new(Layout {
                 table,
                 name: own.describe_location(id),
@@ -342,7 +343,7 @@ impl Layouts {
         }
 
         // The stored mappings lead to the active layout. Extend them to this binary's row type.
-        let own_schema = &table.schemas()?[1];
+        let own_schema = table.schemas()?[1];
         let active_to_own = match &active {
             Some(layout) => layout.rows.clone(),
             None => compare(own_schema, own_schema, Rules::State)
@@ -436,17 +437,28 @@ impl Layouts {
         encoded_key: &[u8],
         row: &V,
     ) -> Vec<u8> {
+        // Only our own layout has a schema to check against, so a guarded row is encoded twice.
+        let is_guarded = codec::Rules::guard_rows();
+        let mut own = Vec::new();
+        if is_guarded || self.active.is_none() {
+            codec::encode_row(&mut own, row).unwrap_or_else(|why| panic_unencodable::<V>(&why));
+        }
         self.forget_premature(encoded_key);
         let Some(layout) = &self.active else {
-            return encode(row).into();
+            return own;
         };
 
-        let compatible = encode_older(&key, &layout.keys, NewVariants::Refused, Vec::new())
-            .and_then(|_| encode_older(row, &layout.rows, NewVariants::Refused, Vec::new()));
+        let encoding = if is_guarded {
+            Encoding::VERBATIM.normalized()
+        } else {
+            Encoding::VERBATIM
+        };
+        let compatible = encode_older(&key, &layout.keys, NewVariants::Refused, encoding)
+            .and_then(|_| encode_older(row, &layout.rows, NewVariants::Refused, encoding));
         compatible.unwrap_or_else(|why| {
             self.premature.set(encoded_key, why.to_string().as_bytes());
-            encode_older(row, &layout.rows, NewVariants::Kept, Vec::new())
-                .unwrap_or_else(|why| panic!("a row of a table cannot be encoded: {why}"))
+            encode_older(row, &layout.rows, NewVariants::Kept, encoding)
+                .unwrap_or_else(|why| panic_unencodable::<V>(&why))
         })
     }
 

@@ -23,6 +23,8 @@ enum Scope {
     Collecting(Vec<ByteTable>),
     Providing(Vec<Option<ByteTable>>),
     Inspecting(Summary),
+    /// Like `Providing`, with an empty table for every number.
+    Pretending,
 }
 
 /// Summarizes all tables in a service's state, identically in every binary.
@@ -88,6 +90,16 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R
     deserialize()
 }
 
+pub(crate) fn is_collecting() -> bool {
+    SCOPE.with_borrow(|scope| matches!(scope, Scope::Collecting(_)))
+}
+
+/// Supplies an empty table for each one that [`collect`] has replaced, to test the other fields.
+pub(crate) fn pretend<R>(deserialize: impl FnOnce() -> R) -> R {
+    let _guard = ScopeGuard(SCOPE.replace(Scope::Pretending));
+    deserialize()
+}
+
 /// The total bytes that this thread has added to tables' in-memory layers, plus a charge for each
 /// old row that it has changed.
 #[inline]
@@ -100,6 +112,7 @@ pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }
 
+#[derive(Default)]
 pub(super) struct TableParts {
     pub(super) pairs: ByteTable,
     /// The catalog and the rows in earlier layouts, if any.
@@ -143,14 +156,14 @@ pub(super) fn register(
             }
             Some(0)
         }
-        Scope::None | Scope::Providing(_) => None,
+        Scope::None | Scope::Providing(_) | Scope::Pretending => None,
     })
 }
 
 fn take_registered(number: u64) -> Option<TableParts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else {
-            return None;
+            return Some(TableParts::default());
         };
 
         let first_index = number as u32 as usize;
@@ -256,7 +269,8 @@ impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de>
         self,
         deserializer: D,
     ) -> Result<Deserialized<T>, D::Error> {
-        let is_providing = SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_)));
+        let is_providing =
+            SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_) | Scope::Pretending));
         if !is_providing {
             return deserializer.deserialize_map(self);
         }

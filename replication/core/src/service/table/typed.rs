@@ -5,14 +5,15 @@ use std::ops::{Bound, RangeBounds};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::key_codec::{KEY_TYPE_ADVICE, decode_key, encode_key, with_encoded_key};
+use super::key_codec::{KEY_TYPE_ADVICE, decode_key, encode_key, guard_key, with_encoded_key};
 use super::layout::{Layouts, TableType, decode_row, is_older_active};
 use super::range::{Decode, Source};
 use super::scope::{self, Deserialized};
 use super::{ByteTable, Pairs, Range, StartsWith};
 use crate::service::audit::{self, Mistake};
+use crate::service::codec::panic_unencodable;
 use crate::service::schema::Mapping;
-use crate::service::{Message, encode, encode_append, type_name};
+use crate::service::{Message, decode, encode, encode_row, type_name};
 
 /// An ordered map in a service's state, which may be larger than memory.
 ///
@@ -42,6 +43,8 @@ use crate::service::{Message, encode, encode_append, type_name};
 ///
 /// # Panics
 /// Methods panic if a key or row fails to serialize, or can't be deserialized again.
+/// [`put`](Self::put) panics before it changes anything if a serde attribute makes the row
+/// unreadable, or if the key would share its row with a different one.
 pub struct Table<K, V> {
     /// The rows in the active version's layout.
     pairs: ByteTable,
@@ -75,8 +78,10 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Inserts or replaces the row for `key`.
     pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
+        guard_key::<K, _>(|| key.to_owned());
         self.store(key, row);
         if audit::is_enabled() {
+            audit_row(row);
             self.audit_order(&key.to_owned());
         }
     }
@@ -93,7 +98,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
             // In the common case, all rows have this binary's layout, so reuse the key's buffer.
             let Some(layouts) = &mut self.layouts else {
                 let key_len = buffer.len();
-                encode_append(buffer, row);
+                encode_row(buffer, row).unwrap_or_else(|why| panic_unencodable::<V>(&why));
                 self.pairs.set(&buffer[..key_len], &buffer[key_len..]);
                 return;
             };
@@ -128,7 +133,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
                 .iter()
                 .take_while(|(other, _)| encode_key(other) != encoded_key);
             let rank = lower.count() + 1;
-            audit::report(Mistake::KeyOrder(format!(
+            audit::report(Mistake::Table(format!(
                 "a new key of a `Table<{}, {}>` is number {rank} of {} in its stored form, which \
                  contradicts its `Ord`. {KEY_TYPE_ADVICE}",
                 type_name::<K>(),
@@ -277,6 +282,20 @@ impl<K, V> Table<K, V> {
     }
 }
 
+/// Checks that a row passes its own type's validation, which is too slow to do in production.
+#[cold]
+fn audit_row<V: Message>(row: &V) {
+    let mut bytes = Vec::new();
+    if encode_row(&mut bytes, row).is_ok()
+        && let Err(why) = decode::<V>(&bytes)
+    {
+        audit::report(Mistake::Table(format!(
+            "a row that was put in a table cannot be read back: {why}. A service must store only \
+             values that their own `Deserialize` accepts"
+        )));
+    }
+}
+
 pub(super) fn range_selector<'a, K: Serialize>(
     keys: impl RangeBounds<K>,
 ) -> impl Fn(&'a ByteTable) -> Pairs<'a> {
@@ -332,6 +351,7 @@ impl<K: Message + Ord, V: Message> FromIterator<(K, V)> for Table<K, V> {
 impl<K: Message + Ord, V: Message> Extend<(K, V)> for Table<K, V> {
     fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, rows: I) {
         for (key, row) in rows {
+            guard_key::<K, _>(|| &key);
             self.store(&key, &row);
         }
     }

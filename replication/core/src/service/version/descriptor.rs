@@ -10,7 +10,7 @@ use super::ClientHello;
 use crate::Format;
 use crate::mixing::mix_bytes;
 use crate::panics::lock;
-use crate::service::schema::{Rules, Schema, ShapeId, Variant, compare};
+use crate::service::schema::{Known, Rules, Schema, ShapeId, Traced, Variant, compare};
 use crate::service::table::TableType;
 use crate::service::{Service, encode};
 
@@ -55,7 +55,13 @@ pub(in crate::service) struct Schemas {
     state: Schema,
 }
 
-type Traced = (Arc<Schemas>, Arc<[(ShapeId, TableType)]>);
+#[derive(Clone)]
+pub(in crate::service) struct TracedService {
+    pub(in crate::service) schemas: Arc<Schemas>,
+    pub(in crate::service) tables: Arc<[(ShapeId, TableType)]>,
+    /// See [`Versions::check_flawless`](super::Versions::check_flawless).
+    pub(super) flaw: Option<Arc<str>>,
+}
 
 pub(super) const MESSAGE_KINDS: [(&str, Rules); 3] = [
     ("requests", Rules::Message),
@@ -248,15 +254,15 @@ impl fmt::Display for Descriptor {
 
 impl Schemas {
     pub(in crate::service) fn of<S: Service>() -> Result<Arc<Self>, String> {
-        Self::with_tables::<S>().map(|(schemas, _)| schemas)
+        Self::traced::<S>().map(|traced| traced.schemas)
     }
 
     /// Returns the schemas and table types of `S`.
     ///
     /// Cached, because a simulation starts thousands of nodes and an HTTP server opens a client per
     /// session.
-    pub(in crate::service) fn with_tables<S: Service>() -> Result<Traced, String> {
-        static TRACED: Mutex<BTreeMap<TypeId, Result<Traced, String>>> =
+    pub(in crate::service) fn traced<S: Service>() -> Result<TracedService, String> {
+        static TRACED: Mutex<BTreeMap<TypeId, Result<TracedService, String>>> =
             Mutex::new(BTreeMap::new());
 
         let mut traced = lock(&TRACED);
@@ -266,19 +272,31 @@ impl Schemas {
             .clone()
     }
 
-    fn trace<S: Service>() -> Result<Traced, String> {
-        fn explain<T>(role: &str, traced: Result<T, String>) -> Result<T, String> {
-            traced.map_err(|why| format!("the {role} of the service cannot be encoded: {why}"))
-        }
+    fn trace<S: Service>() -> Result<TracedService, String> {
+        let mut flaw = None;
+        let mut accept = |role: &str, traced: &Result<Traced, String>| {
+            let explain =
+                |why: &String| format!("the {role} of the service cannot be encoded: {why}");
+            let traced = traced.as_ref().map_err(explain)?;
+            flaw = flaw.take().or(traced.flaw.as_ref().map(explain));
+            Ok::<_, String>(traced.clone())
+        };
 
         let [requests, replies, events] = MESSAGE_KINDS.map(|(role, _)| role);
         let messages = [
-            explain(requests, Schema::of::<S::Request>())?,
-            explain(replies, Schema::of::<S::Reply>())?,
-            explain(events, Schema::of::<S::Event>())?,
+            accept(requests, &Known::of::<S::Request>().traced)?.schema,
+            accept(replies, &Known::of::<S::Reply>().traced)?.schema,
+            accept(events, &Known::of::<S::Event>().traced)?.schema,
         ];
-        let (state, tables) = explain("state", Schema::of_state::<S>())?;
-        Ok((Arc::new(Self { messages, state }), tables.into()))
+        let Traced { schema, tables, .. } = accept("state", &Schema::of_state::<S>())?;
+        Ok(TracedService {
+            schemas: Arc::new(Self {
+                messages,
+                state: schema,
+            }),
+            tables: tables.into(),
+            flaw: flaw.map(Arc::from),
+        })
     }
 
     pub(super) fn messages(&self) -> &[Schema; 3] {

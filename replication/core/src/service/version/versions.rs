@@ -1,6 +1,7 @@
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{DESCRIPTOR_LEN_MAX, Descriptor};
+use super::{DESCRIPTOR_LEN_MAX, Descriptor, Schemas};
 use crate::Format;
 use crate::service::Service;
 use crate::service::schema::{Rules, Schema, compare};
@@ -13,6 +14,8 @@ use crate::service::schema::{Rules, Schema, compare};
 pub struct Versions {
     /// Oldest first, ending with the binary's own version.
     descriptors: Vec<Arc<Descriptor>>,
+    /// The [flaws](Self::check_flawless) of those that have one, by version.
+    flaws: BTreeMap<u32, Arc<str>>,
 }
 
 /// Why this binary can't execute the version used by a log, snapshot or running cluster.
@@ -65,6 +68,9 @@ pub enum Incompatibility {
         /// The cluster's format.
         needed: Format,
     },
+    /// One of the service's types has a [flaw](Versions::check_flawless), which the text describes.
+    #[error("{0}. Until then, this build can only run in an existing cluster of format 1")]
+    Flawed(Arc<str>),
     /// This binary extends one of the service's types without raising `VERSION`.
     #[error(
         "this build and the cluster both have version {version} of the service, but their {role} \
@@ -145,13 +151,20 @@ impl Versions {
     pub(in crate::service) fn single(own: Descriptor) -> Self {
         Self {
             descriptors: vec![Arc::new(own)],
+            flaws: BTreeMap::new(),
         }
     }
 
     /// Returns the versions of `S` and its chain of migrations, or why no node could run it.
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
-        let own = Descriptor::of::<S>(name)?;
+        let mut own = Descriptor::of::<S>(name)?;
         let version = own.version();
+        let flaw = Schemas::traced::<S>()?.flaw.map(|flaw| (version, flaw));
+        if flaw.is_some() {
+            // The cluster stays in format 1 while a member offers nothing newer.
+            own = own.with_format(Format::FIRST);
+        }
+
         let len = own.with_format(Format::FIRST).emit().len();
         if len > DESCRIPTOR_LEN_MAX {
             return Err(format!(
@@ -162,7 +175,10 @@ impl Versions {
         }
 
         let Some(migration) = S::migration() else {
-            return Ok(Self::single(own));
+            return Ok(Self {
+                flaws: flaw.into_iter().collect(),
+                ..Self::single(own)
+            });
         };
         if migration.version() >= version {
             return Err(format!(
@@ -179,6 +195,7 @@ impl Versions {
             );
         }
         versions.descriptors.push(Arc::new(own));
+        versions.flaws.extend(flaw);
         Ok(versions)
     }
 
@@ -192,6 +209,7 @@ impl Versions {
         let own = Arc::new(self.own().with_version(version));
         Self {
             descriptors: lower.cloned().chain([own]).collect(),
+            flaws: self.flaws.clone(),
         }
     }
 
@@ -204,6 +222,7 @@ impl Versions {
                 .iter()
                 .map(|version| Arc::new(version.with_format(format)))
                 .collect(),
+            flaws: self.flaws.clone(),
         }
     }
 
@@ -214,6 +233,7 @@ impl Versions {
                 .iter()
                 .map(|version| Arc::new(version.with_engine(engine)))
                 .collect(),
+            flaws: self.flaws.clone(),
         }
     }
 
@@ -230,6 +250,27 @@ impl Versions {
         self.own().version()
     }
 
+    /// Fails if some values of the binary's own version would not survive their encoding.
+    ///
+    /// Such a *flawed* build may not found a cluster, or run in format 2. It does run in a cluster
+    /// of format 1, whose nodes may have had the flaw all along, and hold the only copy of the data.
+    pub fn check_flawless(&self) -> Result<(), Incompatibility> {
+        self.check_flaw_of(self.version())
+    }
+
+    /// For tests, whose clusters are always new: fails like [`check_flawless`](Self::check_flawless).
+    pub fn into_flawless(self) -> Result<Self, String> {
+        self.check_flawless().map_err(|flaw| flaw.to_string())?;
+        Ok(self)
+    }
+
+    fn check_flaw_of(&self, version: u32) -> Result<(), Incompatibility> {
+        match self.flaws.get(&version) {
+            Some(flaw) => Err(Incompatibility::Flawed(Arc::clone(flaw))),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that this binary can execute entries and restore snapshots of the `active` version.
     /// Version 0 stands for an empty log, and is always compatible.
     pub fn check(&self, active: &Descriptor) -> Result<(), Incompatibility> {
@@ -239,7 +280,8 @@ impl Versions {
         }
 
         let own = self.own();
-        if active.format() > own.format() {
+        // A flawed build offers only format 1, but the flaw is the better explanation.
+        if active.format() > own.format() && self.check_flawless().is_ok() {
             return Err(Incompatibility::UnknownFormat {
                 has: own.format(),
                 needed: active.format(),
@@ -267,6 +309,10 @@ impl Versions {
             has: self.version(),
             needed: version,
         })?;
+        if active.format() > Format::FIRST {
+            self.check_flaw_of(ours.version())?;
+            self.check_flawless()?;
+        }
         if ours.partitions() != active.partitions() {
             return Err(Incompatibility::Partitions {
                 name: own.name().to_owned(),
@@ -384,14 +430,14 @@ impl Versions {
         Ok(())
     }
 
-    /// Returns a warning for each part of the service's types whose changes [`check`](Self::check)
-    /// can't detect. A node logs these at startup.
+    /// Returns a warning for a flaw, and for each part of the service's types whose changes
+    /// [`check`](Self::check) can't detect. A node logs these at startup.
     pub fn warnings(&self) -> Vec<String> {
         let Some(schemas) = self.own().schemas() else {
             return Vec::new();
         };
 
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(self.check_flawless().err().map(|flaw| flaw.to_string()));
         for ((role, _), schema) in schemas.all() {
             for gap in schema.gaps() {
                 warnings.push(format!(

@@ -225,6 +225,7 @@ fn a_refusal_names_the_table_the_type_and_a_remedy() {
     assert!(
         why.contains("The type `Decimal`")
             && why.contains("#[serde(with")
+            && why.contains("`serde-with-str` feature")
             && !why.contains("untagged"),
         "{why}"
     );
@@ -253,7 +254,7 @@ fn an_audit_finds_real_keys_that_no_synthetic_one_resembles() {
     let mut put = |number| audited(|| table.put(&Wrapping(number), &())).1;
     assert_eq!([5, 1, 3, 3].map(&mut put), [None, None, None, None]);
     let name = "`Table<Wrapping, ()>`";
-    assert!(matches!(put(u32::MAX), Some(Mistake::KeyOrder(why)) if why.contains(name)));
+    assert!(matches!(put(u32::MAX), Some(Mistake::Table(why)) if why.contains(name)));
 }
 
 #[test]

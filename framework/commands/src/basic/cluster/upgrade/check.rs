@@ -61,8 +61,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .ok_or_else(|| Failure::new(format!("{subject} does not record a service")))?;
 
     let apps = catalog().apps_named(args.app.as_deref());
-    let build = match AnyApp::find_app_that_loads(apps, &config, NodeId(1), &mut state) {
-        Ok((_, build)) => build,
+    let loaded = AnyApp::find_app_that_loads(apps, &config, NodeId(1), &mut state);
+    // A node of such a build would start in format 1, but its cluster could never leave it.
+    let flaw = state.flaw().map(ToString::to_string);
+    let build = match loaded.and_then(|(_, build)| flaw.map_or(Ok(build), Err)) {
+        Ok(build) => build,
         Err(error) => {
             if args.options.json {
                 say(json!({

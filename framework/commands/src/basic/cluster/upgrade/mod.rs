@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use hovercraft_admin::operator::Overview;
+use hovercraft_config::text::escape;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use serde_json::{Value, json};
@@ -148,6 +149,9 @@ fn to_text(overview: &Overview) -> String {
         if status.is_some_and(StatusReport::has_upgrade_failed) {
             lines.push(format!("{node} {UPGRADE_FAILED}"));
         }
+        if let Some(flaw) = status.and_then(|status| status.build_flaw.as_ref()) {
+            lines.push(format!("{node} declines format 2: {}", escape(flaw)));
+        }
     }
 
     let has_upgraded = newest_status(overview).is_some_and(|newest| newest.version_since > 0);
@@ -179,6 +183,7 @@ fn to_json(overview: &Overview) -> Value {
             "reachable": status.is_some(),
             "build_version": status.map(|status| status.build_version),
             "build_format": status.map(|status| status.build_format),
+            "build_flaw": status.and_then(|status| status.build_flaw.as_ref()),
             "fingerprint": status.map(|status| format!("{:016x}", status.build_fingerprint)),
             "active_version": status.map(|status| status.active_version),
             "needs_previous_version": !can_drop_previous_version(overview, status),

@@ -9,7 +9,7 @@ use crate::service::schema::{
     Mapping, NewVariants, Rules, Schema, compare, decode_older, encode_older,
     uses_only_old_variants,
 };
-use crate::service::{Message, encode};
+use crate::service::{Encoding, Message, encode};
 
 fn change<Old: Message, New: Message>(rules: Rules) -> Result<Mapping, String> {
     compare(
@@ -112,7 +112,7 @@ fn new_fields_at_any_depth_get_their_defaults_and_are_not_written() {
         &new_queue(9, 3, Some("late")),
         &mapping,
         NewVariants::Refused,
-        Vec::new(),
+        Encoding::VERBATIM,
     );
     assert_eq!(written.unwrap(), old);
 
@@ -126,13 +126,13 @@ fn a_new_variant_cannot_be_written_for_the_old_build() {
     let mut queue = new_queue(7, 0, None);
     queue.newest.as_mut().unwrap().1.state = v2::State::Failed;
 
-    let refused = encode_older(&queue, &mapping, NewVariants::Refused, Vec::new());
+    let refused = encode_older(&queue, &mapping, NewVariants::Refused, Encoding::VERBATIM);
     assert_eq!(
         refused.unwrap_err().to_string(),
         "it contains the new variant `State::Failed`"
     );
 
-    let kept = encode_older(&queue, &mapping, NewVariants::Kept, Vec::new()).unwrap();
+    let kept = encode_older(&queue, &mapping, NewVariants::Kept, Encoding::VERBATIM).unwrap();
     assert_eq!(decode_older(&kept, &mapping), Ok(queue));
 }
 
@@ -197,7 +197,7 @@ fn elements_may_get_names_and_a_unit_variant_of_the_state_fields() {
         new::State::Taken { by: 1, at: 2 },
     ];
     assert_eq!(
-        encode_older(&new, &mapping, NewVariants::Refused, Vec::new()).unwrap(),
+        encode_older(&new, &mapping, NewVariants::Refused, Encoding::VERBATIM).unwrap(),
         bytes
     );
     assert_eq!(decode_older(&bytes, &mapping), Ok(new));

@@ -19,7 +19,7 @@ use crate::service::schema::{
     Field, Names, NewVariants, Primitive, Rules, Schema, Shape, ShapeId, Variant, compare,
     encode_older,
 };
-use crate::service::{decode, encode};
+use crate::service::{Encoding, decode, encode};
 
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
@@ -116,7 +116,7 @@ fn try_pair(seed: u64) -> Option<bool> {
             &Of(&new, &newer),
             &mapping,
             NewVariants::Refused,
-            Vec::new(),
+            Encoding::VERBATIM,
         ) {
             assert_eq!(
                 decode_seed(&written, &Default::default(), &old),

@@ -285,7 +285,7 @@ fn types_that_postcard_cannot_carry_are_named() {
 
     let error = Schema::of::<Outer<Sparse>>().unwrap_err();
     assert!(
-        error.contains("`Outer::With::parts`") && error.contains("skip_serializing_if"),
+        error.contains("`Sparse::note`") && error.contains("skip_serializing_if"),
         "{error}"
     );
 }

@@ -8,6 +8,7 @@ use serde::de::{
 };
 
 use super::refused::Refused;
+use super::samples::Style;
 use super::tracer::{CompoundId, Content, Goal, Layout, Location, Tracer};
 use crate::service::schema::Primitive;
 use crate::service::table::{TYPE_NAME, scope};
@@ -89,8 +90,8 @@ impl<'de> Deserializer<'de> for SlotDeserializer<'_> {
         deserialize_u32: U32, visit_u32(sample.number() as u32);
         deserialize_u64: U64, visit_u64(sample.number());
         deserialize_u128: U128, visit_u128(sample.number().into());
-        deserialize_f32: F32, visit_f32(sample.number() as f32);
-        deserialize_f64: F64, visit_f64(sample.number() as f64);
+        deserialize_f32: F32, visit_f32(sample.float() as f32);
+        deserialize_f64: F64, visit_f64(sample.float());
         deserialize_char: Char, visit_char(sample.text().chars().next().unwrap_or(' '));
         deserialize_str: String, visit_str(&sample.text());
         deserialize_string: String, visit_string(sample.text());
@@ -227,7 +228,7 @@ impl CompoundAccess<'_> {
 
     /// Whether the pass only descends through this type, without needing a complete value.
     fn is_descending(&self) -> bool {
-        self.next_on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
+        self.next_on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample(_))
     }
 
     /// Deserializes the part at `position`, which stays on the route only if it is the route's next
@@ -349,6 +350,12 @@ impl<'de> SeqAccess<'de> for CompoundAccess<'_> {
         let position = self.next;
         if self.layout != Layout::Seq {
             self.next += 1;
+        }
+        // A derived implementation then uses the field's default, and asks for the next one.
+        if self.tracer.goal() == Goal::Sample(Style::Omitted)
+            && self.location.route == Some(&[position])
+        {
+            return Ok(None);
         }
         self.enter_part(position, |de| seed.deserialize(de))
             .map(Some)

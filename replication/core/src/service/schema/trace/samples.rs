@@ -72,22 +72,40 @@ pub(super) struct Sample {
     pub(super) variation: u32,
     /// Position within the pass, starting at 1.
     pub(super) serial: u32,
-    /// Makes variation 0 use zeros and empty strings, which `skip_serializing_if` often tests for.
-    pub(super) is_empty: bool,
+    pub(super) style: Style,
+}
+
+/// What variation 0 of a sample consists of.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Style {
+    Plain,
+    /// Zeros and empty strings, which `skip_serializing_if` often tests for.
+    Empty,
+    /// The target field is left to its default, which most other such predicates test for.
+    Omitted,
+    /// Each float is -0.0.
+    NegativeZero,
 }
 
 impl Sample {
     pub(super) fn number(self) -> u64 {
         match self.variation {
-            0 => u64::from(!self.is_empty),
+            0 => u64::from(self.style != Style::Empty),
             odd if odd % 2 == 1 => u64::from((odd / 2 + self.serial) % 100 + 1),
             _ => self.pick(NUMBERS),
         }
     }
 
+    pub(super) fn float(self) -> f64 {
+        match (self.variation, self.style) {
+            (0, Style::NegativeZero) => -0.0,
+            _ => self.number() as f64,
+        }
+    }
+
     pub(super) fn text(self) -> String {
         match self.variation {
-            0 if self.is_empty => String::new(),
+            0 if self.style == Style::Empty => String::new(),
             even if even > 0 && even % 2 == 0 => self.pick(SAMPLE_STRINGS).to_owned(),
             _ => "a".repeat(self.len().max(1)),
         }

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::refused::Refused;
-use super::samples::{Sample, VARIATIONS_MAX};
+use super::samples::{Sample, Style, VARIATIONS_MAX};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
 use crate::service::table::TableType;
 
@@ -91,8 +91,8 @@ pub(super) enum Goal {
     Identify(usize),
     /// Whether the struct deserializes without the field at this position.
     Omit(usize),
-    /// A complete root value containing the target, with zeros and empty strings if `is_empty`.
-    Sample { is_empty: bool },
+    /// A complete root value containing the target.
+    Sample(Style),
 }
 
 #[derive(Default)]
@@ -268,7 +268,7 @@ impl Tracer {
 
     fn needs_value(&self, location: Location<'_>) -> bool {
         match (location.route, self.pass.goal) {
-            (None, _) | (_, Goal::Sample { .. }) => true,
+            (None, _) | (_, Goal::Sample(_)) => true,
             (Some(route), goal) => route.is_empty() && goal == Goal::Reach,
         }
     }
@@ -288,11 +288,14 @@ impl Tracer {
 
     pub(super) fn next_sample(&mut self, location: Location<'_>) -> Sample {
         self.pass.sample_count += 1;
-        let is_empty = self.pass.goal == Goal::Sample { is_empty: true };
+        let style = match self.pass.goal {
+            Goal::Sample(style) => style,
+            _ => Style::Plain,
+        };
         Sample {
             variation: location.variation,
             serial: self.pass.sample_count,
-            is_empty,
+            style,
         }
     }
 

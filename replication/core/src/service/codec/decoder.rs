@@ -1,0 +1,328 @@
+//! Reads postcard, within limits on nesting and on the number of items.
+//!
+//! Serde recurses once for each level of nesting, so a small request of a recursive type could
+//! overflow the stack on every node. To prevent that, we limit the number of *levels*: nested
+//! enums, options, sequences and maps. Counting these is enough, because a recursive type needs one
+//! of them for its values to be finite. See docs/internals/protocol/sessions.md.
+//!
+//! Likewise, a few bytes can claim any number of items that take no space, such as `()`. Every
+//! other item has a byte of its own, so we limit the items of all lists and maps together to the
+//! length of the input, plus an allowance.
+
+use std::marker::PhantomData;
+
+use postcard::Error;
+use postcard::de_flavors::Slice;
+use serde::de::{
+    Deserialize, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
+};
+
+use super::byte_lists;
+
+// These borrow variants that postcard never returns while it decodes.
+pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
+pub(super) const TOO_MANY_ITEMS: Error = Error::SerializeBufferFull;
+
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) depth: usize,
+    pub(super) empty_items: usize,
+    /// A list or map drops each item right after decoding it, except for this many at its end.
+    pub(super) items_kept: usize,
+}
+
+impl Limits {
+    pub(super) const NONE: Self = Self {
+        depth: usize::MAX,
+        empty_items: usize::MAX,
+        items_kept: usize::MAX,
+    };
+
+    /// Returns the value at the start of `bytes`, and the rest.
+    #[inline]
+    pub(super) fn decode<'de, T: Deserialize<'de>>(
+        self,
+        bytes: &'de [u8],
+    ) -> Result<(T, &'de [u8]), Error> {
+        let mut input = Input {
+            postcard: postcard::Deserializer::from_bytes(bytes),
+            len: bytes.len(),
+            items_left: bytes.len().saturating_add(self.empty_items),
+            items_kept: self.items_kept,
+        };
+        let value = T::deserialize(Decoder {
+            input: &mut input,
+            depth_left: self.depth,
+        })?;
+        Ok((value, input.postcard.finalize()?))
+    }
+}
+
+struct Input<'de> {
+    postcard: postcard::Deserializer<'de, Slice<'de>>,
+    len: usize,
+    items_left: usize,
+    items_kept: usize,
+}
+
+struct Decoder<'a, 'de> {
+    input: &'a mut Input<'de>,
+    depth_left: usize,
+}
+
+impl<'a, 'de> Decoder<'a, 'de> {
+    #[inline]
+    fn read<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
+        T::deserialize(&mut self.input.postcard)
+    }
+
+    #[inline]
+    fn descend(self) -> Result<Self, Error> {
+        Ok(Self {
+            depth_left: self.depth_left.checked_sub(1).ok_or(TOO_DEEP)?,
+            ..self
+        })
+    }
+
+    #[inline]
+    fn reborrow(&mut self) -> Decoder<'_, 'de> {
+        Decoder {
+            input: self.input,
+            depth_left: self.depth_left,
+        }
+    }
+
+    #[inline]
+    fn into_items(mut self) -> Result<Elements<'a, 'de, true>, Error> {
+        let remaining = self.read()?;
+        let items_left = self.input.items_left.checked_sub(remaining);
+        self.input.items_left = items_left.ok_or(TOO_MANY_ITEMS)?;
+        Ok(Elements {
+            reader: self,
+            remaining,
+        })
+    }
+}
+
+macro_rules! forward {
+    ($($method:ident)*) => {
+        $(#[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.input.postcard.$method(visitor)
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
+    type Error = Error;
+
+    forward! {
+        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit
+        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_i128 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+        deserialize_u128 deserialize_f32 deserialize_f64 deserialize_char deserialize_str
+        deserialize_string deserialize_bytes deserialize_byte_buf
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    #[inline]
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    #[inline]
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let mut inner = self.descend()?;
+        if inner.read()? {
+            visitor.visit_some(inner)
+        } else {
+            visitor.visit_none()
+        }
+    }
+
+    #[inline]
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let mut inner = self.descend()?;
+        match byte_lists::visit_whole::<V, _>(|| inner.read())? {
+            Some(bytes) => Ok(bytes),
+            None => visitor.visit_seq(inner.into_items()?),
+        }
+    }
+
+    #[inline]
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_map(self.descend()?.into_items()?)
+    }
+
+    #[inline]
+    fn deserialize_tuple<V: Visitor<'de>>(
+        self,
+        remaining: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_seq(Elements::<false> {
+            reader: self,
+            remaining,
+        })
+    }
+
+    #[inline]
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    #[inline]
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+
+    #[inline]
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_enum(self.descend()?)
+    }
+}
+
+impl<'de> EnumAccess<'de> for Decoder<'_, 'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    #[inline]
+    fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
+        let index: u32 = self.read()?;
+        Ok((seed.deserialize(index.into_deserializer())?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Decoder<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn unit_variant(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    #[inline]
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+        seed.deserialize(self)
+    }
+
+    #[inline]
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    #[inline]
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+}
+
+/// The items of a list or map, or else the fields of a tuple or struct.
+struct Elements<'a, 'de, const ARE_ITEMS: bool> {
+    reader: Decoder<'a, 'de>,
+    remaining: usize,
+}
+
+impl<'de, const ARE_ITEMS: bool> SeqAccess<'de> for Elements<'_, 'de, ARE_ITEMS> {
+    type Error = Error;
+
+    #[inline]
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
+            return Ok(None);
+        };
+        self.remaining = remaining;
+        seed.deserialize(self.reader.reborrow()).map(Some)
+    }
+
+    #[inline]
+    fn next_element<T: Deserialize<'de>>(&mut self) -> Result<Option<T>, Error> {
+        loop {
+            let item = self.next_element_seed(PhantomData);
+            if !ARE_ITEMS || self.remaining < self.reader.input.items_kept || item.is_err() {
+                return item;
+            }
+        }
+    }
+
+    /// Callers preallocate from this hint, so don't trust a count that the input is too short for.
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        if self.remaining > self.reader.input.len {
+            return None;
+        }
+        Some(self.remaining)
+    }
+}
+
+impl<'de> MapAccess<'de> for Elements<'_, 'de, true> {
+    type Error = Error;
+
+    #[inline]
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
+        self.next_element_seed(seed)
+    }
+
+    #[inline]
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        seed.deserialize(self.reader.reborrow())
+    }
+
+    #[inline]
+    fn next_entry<K: Deserialize<'de>, V: Deserialize<'de>>(
+        &mut self,
+    ) -> Result<Option<(K, V)>, Error> {
+        loop {
+            let entry = self.next_entry_seed(PhantomData, PhantomData);
+            if self.remaining < self.reader.input.items_kept || entry.is_err() {
+                return entry;
+            }
+        }
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        SeqAccess::size_hint(self)
+    }
+}

@@ -1,0 +1,270 @@
+//! Encodes requests, replies, events and state with [postcard](https://postcard.jamesmunns.com).
+
+mod byte_lists;
+mod decoder;
+mod encoder;
+mod fault;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::schema::Known;
+use super::{KEY_OF_SESSION, QueryContext, Reply};
+use crate::Format;
+use crate::reasons::REPLY_TOO_LARGE;
+use decoder::{Limits, TOO_DEEP, TOO_MANY_ITEMS};
+pub(crate) use encoder::Encoding;
+pub use fault::EncodeError;
+pub(crate) use fault::Fault;
+pub(crate) use rules::Rules;
+
+/// The maximum nesting depth of enums, options, sequences and maps in a request, reply or event.
+///
+/// This is part of the wire format, so it is the same on all nodes and clients.
+pub const NESTING_MAX: usize = 128;
+
+/// How many more list and map items than bytes a message may have. Part of format 2.
+const EMPTY_ITEMS_MAX: usize = 1024;
+
+/// The maximum length of an idempotency key, in bytes.
+pub const KEY_LEN_MAX: usize = 255;
+
+/// A value exchanged between clients and services. Implemented for every type that is `Serialize`
+/// and `DeserializeOwned`.
+pub trait Message: Serialize + DeserializeOwned + 'static {}
+
+impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
+
+/// Encodes a value.
+///
+/// # Panics
+/// Panics if the type's `Serialize` implementation fails, or if `#[serde(skip_serializing_if)]`
+/// leaves out a field, because the result could not be decoded.
+pub fn encode<T: Serialize>(value: &T) -> Bytes {
+    let encoding = if Rules::are_of_format_1() {
+        Encoding::VERBATIM
+    } else {
+        Encoding::guarded(None)
+    };
+    match encoding.encode(value) {
+        Ok(bytes) => bytes.into(),
+        Err(why) => panic_unencodable::<T>(&why),
+    }
+}
+
+#[cold]
+pub(crate) fn panic_unencodable<T: ?Sized>(why: &EncodeError) -> ! {
+    panic!("cannot encode a `{}`: {why}", type_name::<T>())
+}
+
+/// Returns the encoded size of a value in bytes, without allocating.
+///
+/// Use it to keep a reply within [`reply_max`](super::QueryContext::reply_max).
+///
+/// # Panics
+/// Panics if the type's `Serialize` implementation fails.
+pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
+    try_encoded_len(value).expect("the Serialize implementation of this type returned an error")
+}
+
+pub(crate) fn try_encoded_len<T: Serialize + ?Sized>(value: &T) -> postcard::Result<usize> {
+    postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default())
+}
+
+/// Encodes a request, or fails if the nodes would not get the same value.
+pub fn encode_request<T: Message>(request: &T) -> Result<Bytes, EncodeError> {
+    let encoding = Encoding::guarded(Known::of::<T>().schema()).of_message();
+    encoding.encode(request).map(Bytes::from)
+}
+
+/// Appends the bytes that a table would now store for `row`.
+#[inline]
+pub fn encode_row<T: Message>(bytes: &mut Vec<u8>, row: &T) -> Result<(), EncodeError> {
+    let encoding = if Rules::guard_rows() {
+        Encoding::guarded(Known::of::<T>().schema()).normalized()
+    } else {
+        Encoding::VERBATIM
+    };
+    encoding.append(bytes, row)
+}
+
+#[inline]
+pub(super) fn encode_reply<T: Message>(value: &T, context: &QueryContext, reply: &mut Reply) {
+    let format = context.format();
+    let encoding = match format {
+        Format::FIRST => Encoding::VERBATIM,
+        _ => Encoding::guarded(Known::of::<T>().schema()).normalized(),
+    };
+    if let Err(why) = reply.write_with(|bytes| encoding.of_message().append(bytes, value)) {
+        reply.fail(&format!(
+            "{REPLY_TOO_LARGE}{}",
+            explain_unsent::<T>(&why, format)
+        ));
+    }
+}
+
+/// If the event can't be encoded, the result is empty so that no client can decode it.
+pub(super) fn encode_event<T: Serialize>(event: &T, context: &QueryContext) -> Bytes {
+    let format = context.format();
+    let encoding = match format {
+        Format::FIRST => Encoding::VERBATIM,
+        _ => Encoding::guarded(None).normalized(),
+    };
+    let encoded = encoding.of_message().encode(event).unwrap_or_else(|why| {
+        let why = explain_unsent::<T>(&why, format);
+        tracing::warn!(index = context.index(), "an event {why}");
+        Vec::new()
+    });
+    encoded.into()
+}
+
+/// Completes a sentence about a reply or event. In format 1, most causes are a panic instead.
+#[cold]
+fn explain_unsent<T>(why: &EncodeError, format: Format) -> String {
+    match why.fault() {
+        Fault::TooDeep => format!("is nested deeper than {NESTING_MAX} levels"),
+        _ if format == Format::FIRST => panic_unencodable::<T>(why),
+        _ => format!("cannot be encoded: {why}"),
+    }
+}
+
+/// A [`decode`] error, naming the expected type and what is wrong.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct DecodeError(pub(super) String);
+
+#[doc(hidden)]
+impl From<DecodeError> for String {
+    fn from(error: DecodeError) -> Self {
+        error.0
+    }
+}
+
+/// Decodes a stored value.
+///
+/// Nesting is not limited, so use [`decode_message`] for untrusted input.
+///
+/// # Errors
+/// Fails if the bytes are not a valid `T`, or if there are trailing bytes.
+///
+/// ```
+/// # use hovercraft_core as hovercraft;
+/// use hovercraft::service::{decode, encode};
+///
+/// assert_eq!(decode(&encode(&("bolt", 3u32))), Ok(("bolt".to_owned(), 3u32)));
+/// assert!(decode::<u8>(&[1, 2]).is_err());
+/// ```
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    reject_trailing(decode_prefix(bytes))
+}
+
+/// Decodes a request, reply or event.
+///
+/// # Errors
+/// Same as [`decode`], but also fails if the value is nested deeper than [`NESTING_MAX`] levels, or
+/// if its lists and maps have over 1,024 more items than it has bytes.
+pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let decoded = message_limits()
+        .decode(bytes)
+        .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()));
+    reject_trailing(decoded)
+}
+
+#[inline]
+fn message_limits() -> Limits {
+    Limits {
+        depth: NESTING_MAX,
+        empty_items: if Rules::are_of_format_1() {
+            usize::MAX
+        } else {
+            EMPTY_ITEMS_MAX
+        },
+        ..Limits::NONE
+    }
+}
+
+/// Checks that a stored value decodes, without holding all of a large one in memory.
+pub(super) fn check_decodes<T: DeserializeOwned>(bytes: &[u8]) -> Result<(), DecodeError> {
+    const WHOLE_LEN_MAX: usize = 16 << 20;
+    let shortened = Limits {
+        items_kept: super::PARTITIONS_MAX,
+        ..Limits::NONE
+    };
+
+    // A type may have missed the items that we dropped, so only the whole value can refute it.
+    if bytes.len() > WHOLE_LEN_MAX && matches!(shortened.decode::<T>(bytes), Ok((_, []))) {
+        return Ok(());
+    }
+    decode::<T>(bytes).map(drop)
+}
+
+fn reject_trailing<T>(decoded: Result<(T, &[u8]), DecodeError>) -> Result<T, DecodeError> {
+    match decoded? {
+        (value, []) => Ok(value),
+        (_, rest) => Err(DecodeError(format!(
+            "{} bytes follow a complete {}",
+            rest.len(),
+            type_name::<T>()
+        ))),
+    }
+}
+
+/// Decodes a request and its optional trailing idempotency key, or returns `None` if it is
+/// malformed.
+#[inline]
+pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
+    let (request, rest) = message_limits().decode(bytes).ok()?;
+    if rest.is_empty() {
+        return Some((request, None));
+    }
+    Some((request, Some(decode_key(rest)?)))
+}
+
+fn decode_key(bytes: &[u8]) -> Option<&str> {
+    let Ok((key, [])) = postcard::take_from_bytes::<&str>(bytes) else {
+        return None;
+    };
+    let key_len = key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len();
+    (1..=KEY_LEN_MAX).contains(&key_len).then_some(key)
+}
+
+#[inline]
+pub(super) fn try_decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<(T, &[u8])> {
+    Limits::NONE.decode(bytes)
+}
+
+pub(super) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
+    try_decode_prefix(bytes)
+        .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()))
+}
+
+#[cold]
+fn describe_error(error: postcard::Error, bytes: &[u8], name: &str) -> DecodeError {
+    let reason = match error {
+        // Postcard discards the messages of custom errors.
+        postcard::Error::SerdeDeCustom => {
+            "they have an unknown variant, or a value that a type refuses".to_owned()
+        }
+        TOO_DEEP => format!("they are nested deeper than {NESTING_MAX} levels"),
+        TOO_MANY_ITEMS => "they claim more items than they hold".to_owned(),
+        other => other.to_string(),
+    };
+    DecodeError(format!(
+        "{} bytes are not a valid {}: {reason}",
+        bytes.len(),
+        without_paths(name)
+    ))
+}
+
+pub(crate) fn type_name<T: ?Sized>() -> String {
+    without_paths(std::any::type_name::<T>())
+}
+
+pub(crate) fn without_paths(name: &str) -> String {
+    let paths = name.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_' && c != ':');
+    paths.filter_map(|path| path.rsplit("::").next()).collect()
+}

@@ -1,0 +1,46 @@
+//! Tracks which format's rules apply to the service code on this thread.
+//!
+//! Format 2 refuses rows and requests that format 1 accepted, and stores NaN differently. An entry
+//! must have the same effect whenever it is replayed, so it follows the format that was active at
+//! the time. The format is thread-local because [`Table::put`](crate::table::Table::put) and
+//! [`encode`](super::encode) take no context.
+
+use std::cell::Cell;
+
+use crate::Format;
+
+thread_local! {
+    /// `None` outside of calls, such as in a client, a constructor or a restore.
+    static FORMAT: Cell<Option<Format>> = const { Cell::new(None) };
+}
+
+/// Restores the previous rules when dropped.
+pub(crate) struct Rules(Option<Format>);
+
+impl Rules {
+    #[inline]
+    #[must_use]
+    pub(crate) fn enter(format: Format) -> Self {
+        Self(FORMAT.replace(Some(format)))
+    }
+
+    /// Whether this thread must behave exactly like a build that has only format 1.
+    #[inline]
+    pub(crate) fn are_of_format_1() -> bool {
+        FORMAT.get() == Some(Format::FIRST)
+    }
+
+    /// Whether rows are checked and normalized. Those of the initial state aren't, because it is
+    /// created before the format is known, and must be equal in all builds.
+    #[inline]
+    pub(crate) fn guard_rows() -> bool {
+        FORMAT.get() > Some(Format::FIRST)
+    }
+}
+
+impl Drop for Rules {
+    #[inline]
+    fn drop(&mut self) {
+        FORMAT.set(self.0);
+    }
+}
