@@ -19,6 +19,7 @@ mod durable;
 mod environment;
 mod errors;
 mod failover;
+mod flawed_types;
 mod forks;
 mod full_disks;
 mod http;

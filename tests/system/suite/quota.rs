@@ -79,9 +79,11 @@ fn a_full_cluster_reads_backs_up_deletes_and_writes_again() {
             .unwrap()
     };
 
+    // An eighth of the capacity is for idempotency keys.
+    let quota = DISK.quota() - DISK.quota() / 8;
     let rows = fill(&nodes);
     assert!(
-        (DISK.quota()..DISK.quota() + (2 << 20)).contains(&used()),
+        (quota..quota + (2 << 20)).contains(&used()),
         "{} bytes",
         used()
     );
@@ -109,9 +111,7 @@ fn a_full_cluster_reads_backs_up_deletes_and_writes_again() {
             Ok(rows - 1 - u64::from(key))
         );
     }
-    until("the leader has executed the deletes", || {
-        used() < DISK.quota()
-    });
+    until("the leader has executed the deletes", || used() < quota);
     assert_eq!(client.call(&put(0)), Ok(rows - 99));
     for id in 1..=3 {
         assert!(nodes.is_running(id), "{}", nodes.log(id));

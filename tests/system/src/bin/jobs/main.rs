@@ -12,6 +12,7 @@
 //! | `third` | 3 | `migrated` without the migration |
 //! | `other` | 1 | a counter |
 //! | `tagged` | 1 | has requests that the encoding cannot represent |
+//! | `hosts-plain`, `-flawed`, `-hidden` | 1 | hosts whose port has no attribute, or is left out |
 //! | `rows-1` to `rows-3` | 1 to 3 | a table whose rows gain a field in each version |
 //! | `blobs` | 1 | a table of strings |
 //! | `shop`, `shop-2`, `shop-3` | 1 to 3 | a feed of orders |
@@ -24,6 +25,7 @@ mod alarms;
 mod bank;
 mod first;
 mod host;
+mod hosts;
 mod rows;
 mod shop;
 mod till;
@@ -335,6 +337,9 @@ fn main() -> ExitCode {
         "migrated" => run::<migrated::Jobs<2>>(),
         "third" => run::<migrated::Jobs<3>>(),
         "host" => host::main(),
+        "hosts-plain" => run::<hosts::plain::Hosts>(),
+        "hosts-flawed" => run::<hosts::flawed::Hosts>(),
+        "hosts-hidden" => run::<hosts::hidden::Hosts>(),
         "other" => run::<Other>(),
         "tagged" => run::<tagged::Jobs>(),
         "blobs" => run::<lab::blobs::Blobs>(),
