@@ -75,15 +75,27 @@ pub(crate) const PIECES: &[Piece] = &[
     },
     Piece {
         name: "typed_classify_apply",
-        make: typed::write,
+        make: || typed::write(&[7_u64, 10_100, 5_000_000]),
+    },
+    Piece {
+        name: "typed_echo_4k_string",
+        make: || typed::write(&"a".repeat(4096)),
+    },
+    Piece {
+        name: "typed_echo_4k_bytes",
+        make: || typed::write(&vec![7_u8; 4096]),
     },
     Piece {
         name: "typed_snapshot_100_jobs",
-        make: || typed::snapshot(2),
+        make: || typed::snapshot(2, false),
+    },
+    Piece {
+        name: "typed_snapshot_and_check",
+        make: || typed::snapshot(2, true),
     },
     Piece {
         name: "typed_snapshot_in_upgrade",
-        make: || typed::snapshot(1),
+        make: || typed::snapshot(1, false),
     },
     Piece {
         name: "unreplicated_64_writes",

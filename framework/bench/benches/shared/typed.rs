@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
+use std::marker::PhantomData;
 
 use hovercraft_core::service::{Effects, Message, Typed, encode};
 use hovercraft_core::table::Table;
@@ -10,36 +11,36 @@ use hovercraft_core::{
 };
 use serde::{Deserialize, Serialize};
 
-#[derive(Default, Serialize, Deserialize)]
-struct Echo;
+#[derive(Serialize, Deserialize)]
+struct Echo<T>(PhantomData<T>);
 
-impl Service for Echo {
-    type Request = [u64; 3];
-    type Reply = [u64; 3];
+impl<T: Message + Send> Service for Echo<T> {
+    type Request = T;
+    type Reply = T;
     type Event = ();
 
-    fn classify(_: &[u64; 3]) -> Class {
+    fn classify(_: &T) -> Class {
         Class::Write
     }
 
-    fn apply(&mut self, request: [u64; 3], _: &mut Context<'_>) -> [u64; 3] {
+    fn apply(&mut self, request: T, _: &mut Context<'_>) -> T {
         request
     }
 
-    fn query(&self, request: [u64; 3], _: &QueryContext) -> [u64; 3] {
+    fn query(&self, request: T, _: &QueryContext) -> T {
         request
     }
 }
 
 /// The leader's part of a write: decoding the request twice and encoding the reply.
-pub(super) fn write() -> Box<dyn FnMut()> {
-    let mut service = Typed::<Echo>::default();
+pub(super) fn write<T: Message + Send>(request: &T) -> Box<dyn FnMut()> {
+    let mut service = Echo::<T>(PhantomData).into_state_machine();
     let mut effects = Effects::default();
-    let mut reply = Reply::new(100);
-    let request = encode(&[7_u64, 10_100, 5_000_000]);
+    let mut reply = Reply::new(64 << 10);
+    let request = encode(request);
     Box::new(move || {
         reply.clear();
-        black_box(Typed::<Echo>::classify(black_box(&request)));
+        black_box(Typed::<Echo<T>>::classify(black_box(&request)));
         service.apply(
             black_box(&request),
             &mut Context::new(QueryContext::at(1), &mut effects),
@@ -101,8 +102,9 @@ impl<J: Message + Send, const VERSION: u32> Service for Jobs<J, VERSION> {
 }
 
 /// Snapshots version 2 of the service while `active_version` is active. Version 1 has one field
-/// fewer per job.
-pub(super) fn snapshot(active_version: u32) -> Box<dyn FnMut()> {
+/// fewer per job. Requests wait only for the view; writing it, which checks that it decodes, is the
+/// job of another thread.
+pub(super) fn snapshot(active_version: u32, is_written: bool) -> Box<dyn FnMut()> {
     let job = |id| {
         (
             id,
@@ -121,5 +123,9 @@ pub(super) fn snapshot(active_version: u32) -> Box<dyn FnMut()> {
                 .own(),
         );
     }
-    Box::new(move || drop(black_box(service.snapshot())))
+    if is_written {
+        Box::new(move || drop(black_box(service.snapshot())))
+    } else {
+        Box::new(move || drop(black_box(service.view())))
+    }
 }
