@@ -21,17 +21,16 @@ use super::codec::{self, DecodeError, Encoding, decode, decode_request, encode_r
 use super::idempotency::{IdempotencyKeys, KeyUsage, KeyedWrite};
 use super::parallel::Filter;
 use super::schema::{
-    Mapping, NewVariants, Rules, compare, decode_older, encode_older, uses_only_old_variants,
-    visit_tables,
+    Mapping, NewVariants, Rules, compare, decode_older, encode_older, visit_tables,
 };
-use super::state_view::StateView;
-use super::version::Schemas;
+use super::state_view::{StateView, decode_state};
+use super::version::{COMPATIBILITY_CHECKED, OlderVersion, Schemas};
 use super::{
     Class, ClientId, Context, Descriptor, Machine, MethodTable, Metrics, Partitions, QueryContext,
     Reply, Service, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
 use crate::reasons::MISCLASSIFIED;
-use crate::service::table::{self, LayoutsGuard, Summary, scope};
+use crate::service::table::{LayoutsGuard, Summary, scope};
 
 /// Adapts a [`Service`] to a [`StateMachine`] by decoding requests and encoding replies.
 ///
@@ -57,18 +56,6 @@ enum ActiveVersion {
     /// until then.
     Previous(Box<dyn Machine>),
 }
-
-/// The differences between this binary's schemas and those of an older, compatible version.
-#[derive(Debug, Default)]
-struct OlderVersion {
-    number: u32,
-    requests: Mapping,
-    state: Mapping,
-    tables: Arc<table::ActiveLayouts>,
-}
-
-const COMPATIBILITY_CHECKED: &str =
-    "the caller checked that this build is compatible with the version";
 
 impl<S: Service> Typed<S> {
     pub(super) fn new(service: S) -> Self {
@@ -195,47 +182,16 @@ impl ActiveVersion {
     /// dropped.
     #[inline]
     fn enter_layouts(&self) -> Option<LayoutsGuard> {
+        Some(self.older()?.tables.enter())
+    }
+
+    #[inline]
+    fn older(&self) -> Option<&Arc<OlderVersion>> {
         if let Self::Older(older) = self {
-            Some(older.tables.enter())
+            Some(older)
         } else {
             None
         }
-    }
-}
-
-impl OlderVersion {
-    fn of<S: Service>(version: &Descriptor) -> Self {
-        let Some(old) = version.schemas() else {
-            return Self {
-                number: version.version(),
-                ..Self::default()
-            };
-        };
-
-        let traced = Schemas::traced::<S>().expect(COMPATIBILITY_CHECKED);
-        let (new, tables) = (traced.schemas, traced.tables);
-        let requests =
-            compare(old.request(), new.request(), Rules::Message).expect(COMPATIBILITY_CHECKED);
-        let state = compare(old.state(), new.state(), Rules::State).expect(COMPATIBILITY_CHECKED);
-
-        let layouts = table::ActiveLayouts::new([old.state(), new.state()], &state, &tables);
-        Self {
-            number: version.version(),
-            tables: Arc::new(layouts),
-            requests,
-            state,
-        }
-    }
-
-    fn knows_request<S: Service>(&self, request: &[u8]) -> bool {
-        if self.requests.added().is_none() {
-            return true;
-        }
-
-        // Decode first, because `uses_only_old_variants` doesn't limit nesting.
-        let is_known = decode_request::<S::Request>(request).is_some()
-            && uses_only_old_variants::<S::Request>(request, &self.requests);
-        is_known || mutated!(UnknownRequestExecuted)
     }
 }
 
@@ -455,11 +411,10 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        let older = match &self.active_version {
-            ActiveVersion::Previous(previous) => return previous.view(),
-            ActiveVersion::Older(older) => Some(&older.state),
-            ActiveVersion::Unset | ActiveVersion::Own => None,
-        };
+        if let ActiveVersion::Previous(previous) = &self.active_version {
+            return previous.view();
+        }
+        let older = self.active_version.older();
         Box::new(StateView::of(&self.service, older, &self.idempotency_keys))
     }
 
@@ -469,13 +424,7 @@ impl<S: Service> StateMachine for Typed<S> {
         }
 
         let state = self.idempotency_keys.restore(snapshot)?;
-        let _layouts = self.active_version.enter_layouts();
-        let restored = match &self.active_version {
-            ActiveVersion::Older(older) => decode_older(state, &older.state),
-            _ => decode(state),
-        };
-
-        self.service = restored.map_err(scope::take_saved_error)?;
+        self.service = decode_state(state, self.active_version.older())?;
         self.restrict_workers();
         Ok(())
     }

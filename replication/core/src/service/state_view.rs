@@ -4,12 +4,13 @@
 //! turns out not to decode, so we find that out first.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 
-use super::codec::{DecodeError, Encoding, Fault, Rules, check_decodes};
+use super::codec::{Encoding, Fault, Rules, decode};
 use super::idempotency::{FrozenKeys, IdempotencyKeys};
-use super::schema::{Mapping, NEW_VARIANT, NewVariants, Schema, decode_older, encode_older};
+use super::schema::{NEW_VARIANT, NewVariants, decode_older, encode_older};
 use super::table::scope;
-use super::version::Schemas;
+use super::version::{OlderVersion, Schemas};
 use super::{Service, SnapshotView};
 
 pub(super) struct StateView {
@@ -19,47 +20,47 @@ pub(super) struct StateView {
     check: Option<Check>,
 }
 
-type Check = Box<dyn FnOnce(&[u8]) -> Result<(), DecodeError> + Send>;
+type Check = Box<dyn FnOnce(&[u8]) -> Result<(), String> + Send>;
 
 impl StateView {
     /// `older` is set if an older version's layout is active.
     pub(super) fn of<S: Service>(
         service: &S,
-        older: Option<&Mapping>,
+        older: Option<&Arc<OlderVersion>>,
         keys: &IdempotencyKeys,
     ) -> Self {
+        // A format 1 hash of the state must not depend on our checks.
         let is_guarded = !Rules::are_of_format_1();
         Self {
             // The service's tables come first, so that they keep their numbers when the keys gain
             // or lose one, and a checkpoint needn't rewrite the fields around them.
             state: encode_state(service, older, is_guarded),
-            keys: keys.freeze(),
             check: is_guarded.then(|| decoding_check::<S>(older.cloned())),
+            keys: keys.freeze(),
         }
     }
 }
 
 fn encode_state<S: Service>(
     service: &S,
-    older: Option<&Mapping>,
+    older: Option<&Arc<OlderVersion>>,
     is_guarded: bool,
 ) -> Result<Vec<u8>, String> {
-    let encoding = |schema| -> Encoding<'_> {
-        if is_guarded {
-            Encoding::guarded(schema)
-        } else {
-            Encoding::VERBATIM
-        }
-    };
-    let Some(older) = older else {
-        let schemas = Schemas::of::<S>().ok();
-        let encoded = encoding(schemas.as_deref().map(Schemas::state)).encode(service);
-        return encoded.map_err(|why| why.to_string());
+    // Our schema doesn't describe an older layout. And a flawed build must write whatever it can
+    // read again, as the previous release did, or an in-memory cluster could never replace it.
+    let traced = Schemas::traced::<S>().ok();
+    let traced = traced.filter(|traced| older.is_none() && traced.flaw.is_none());
+    let encoding = if is_guarded {
+        Encoding::guarded(traced.as_ref().map(|traced| traced.schemas.state()))
+    } else {
+        Encoding::VERBATIM
     };
 
-    // Our schema doesn't describe that layout.
-    let encoding = encoding(None::<&Schema>);
-    encode_older(service, older, NewVariants::Refused, encoding).map_err(|why| match why.fault() {
+    let encoded = match older {
+        Some(older) => encode_older(service, &older.state, NewVariants::Refused, encoding),
+        None => encoding.encode(service),
+    };
+    encoded.map_err(|why| match why.fault() {
         Fault::Custom(text) if text.starts_with(NEW_VARIANT) => format!(
             "the previous binary could not read this state: {why}. The service must store new \
              variants only when `Context::version` is its own"
@@ -68,19 +69,24 @@ fn encode_state<S: Service>(
     })
 }
 
-fn decoding_check<S: Service>(older: Option<Mapping>) -> Check {
-    let has_table_numbers = scope::is_collecting();
+/// Does exactly what a restore would, because a type may validate its fields against its tables.
+fn decoding_check<S: Service>(older: Option<Arc<OlderVersion>>) -> Check {
+    let tables = scope::copy_collected();
     Box::new(move |state| {
-        let decode = || match &older {
-            Some(older) => decode_older::<S>(state, older).map(drop),
-            None => check_decodes::<S>(state),
-        };
-        if has_table_numbers {
-            scope::pretend(decode)
-        } else {
-            scope::provide(Vec::new(), decode)
-        }
+        scope::provide(tables, || decode_state::<S>(state, older.as_ref())).map(drop)
     })
+}
+
+pub(super) fn decode_state<S: Service>(
+    state: &[u8],
+    older: Option<&Arc<OlderVersion>>,
+) -> Result<S, String> {
+    let _layouts = older.map(|older| older.tables.enter());
+    let decoded = match older {
+        Some(older) => decode_older(state, &older.state),
+        None => decode(state),
+    };
+    decoded.map_err(scope::take_saved_error)
 }
 
 impl SnapshotView for StateView {

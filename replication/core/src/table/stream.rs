@@ -85,7 +85,7 @@ pub(crate) struct Image {
 
 impl Image {
     pub(crate) fn freeze(origin: ByteTable) -> Self {
-        let copy = ByteTable::from_layers(origin.read().share());
+        let copy = origin.share();
         Self { live: origin, copy }
     }
 }

@@ -8,7 +8,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::Context;
-use crate::service::encoded_len;
+use crate::service::{encode, encoded_len};
 
 /// Shared by all pushes, so that equal histories get equal cursors.
 const WRITE: QueryContext = QueryContext::at(1);

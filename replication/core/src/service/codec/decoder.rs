@@ -9,8 +9,6 @@
 //! other item has a byte of its own, so we limit the items of all lists and maps together to the
 //! length of the input, plus an allowance.
 
-use std::marker::PhantomData;
-
 use postcard::Error;
 use postcard::de_flavors::Slice;
 use serde::de::{
@@ -28,15 +26,12 @@ pub(super) const TOO_MANY_ITEMS: Error = Error::SerializeBufferFull;
 pub(super) struct Limits {
     pub(super) depth: usize,
     pub(super) empty_items: usize,
-    /// A list or map drops each item right after decoding it, except for this many at its end.
-    pub(super) items_kept: usize,
 }
 
 impl Limits {
     pub(super) const NONE: Self = Self {
         depth: usize::MAX,
         empty_items: usize::MAX,
-        items_kept: usize::MAX,
     };
 
     /// Returns the value at the start of `bytes`, and the rest.
@@ -49,7 +44,6 @@ impl Limits {
             postcard: postcard::Deserializer::from_bytes(bytes),
             len: bytes.len(),
             items_left: bytes.len().saturating_add(self.empty_items),
-            items_kept: self.items_kept,
         };
         let value = T::deserialize(Decoder {
             input: &mut input,
@@ -63,7 +57,6 @@ struct Input<'de> {
     postcard: postcard::Deserializer<'de, Slice<'de>>,
     len: usize,
     items_left: usize,
-    items_kept: usize,
 }
 
 struct Decoder<'a, 'de> {
@@ -94,7 +87,7 @@ impl<'a, 'de> Decoder<'a, 'de> {
     }
 
     #[inline]
-    fn into_items(mut self) -> Result<Elements<'a, 'de, true>, Error> {
+    fn into_items(mut self) -> Result<Elements<'a, 'de>, Error> {
         let remaining = self.read()?;
         let items_left = self.input.items_left.checked_sub(remaining);
         self.input.items_left = items_left.ok_or(TOO_MANY_ITEMS)?;
@@ -176,7 +169,7 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
         remaining: usize,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_seq(Elements::<false> {
+        visitor.visit_seq(Elements {
             reader: self,
             remaining,
         })
@@ -252,13 +245,12 @@ impl<'de> VariantAccess<'de> for Decoder<'_, 'de> {
     }
 }
 
-/// The items of a list or map, or else the fields of a tuple or struct.
-struct Elements<'a, 'de, const ARE_ITEMS: bool> {
+struct Elements<'a, 'de> {
     reader: Decoder<'a, 'de>,
     remaining: usize,
 }
 
-impl<'de, const ARE_ITEMS: bool> SeqAccess<'de> for Elements<'_, 'de, ARE_ITEMS> {
+impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
     type Error = Error;
 
     #[inline]
@@ -273,16 +265,6 @@ impl<'de, const ARE_ITEMS: bool> SeqAccess<'de> for Elements<'_, 'de, ARE_ITEMS>
         seed.deserialize(self.reader.reborrow()).map(Some)
     }
 
-    #[inline]
-    fn next_element<T: Deserialize<'de>>(&mut self) -> Result<Option<T>, Error> {
-        loop {
-            let item = self.next_element_seed(PhantomData);
-            if !ARE_ITEMS || self.remaining < self.reader.input.items_kept || item.is_err() {
-                return item;
-            }
-        }
-    }
-
     /// Callers preallocate from this hint, so don't trust a count that the input is too short for.
     #[inline]
     fn size_hint(&self) -> Option<usize> {
@@ -293,7 +275,7 @@ impl<'de, const ARE_ITEMS: bool> SeqAccess<'de> for Elements<'_, 'de, ARE_ITEMS>
     }
 }
 
-impl<'de> MapAccess<'de> for Elements<'_, 'de, true> {
+impl<'de> MapAccess<'de> for Elements<'_, 'de> {
     type Error = Error;
 
     #[inline]
@@ -307,18 +289,6 @@ impl<'de> MapAccess<'de> for Elements<'_, 'de, true> {
     #[inline]
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
         seed.deserialize(self.reader.reborrow())
-    }
-
-    #[inline]
-    fn next_entry<K: Deserialize<'de>, V: Deserialize<'de>>(
-        &mut self,
-    ) -> Result<Option<(K, V)>, Error> {
-        loop {
-            let entry = self.next_entry_seed(PhantomData, PhantomData);
-            if self.remaining < self.reader.input.items_kept || entry.is_err() {
-                return entry;
-            }
-        }
     }
 
     #[inline]

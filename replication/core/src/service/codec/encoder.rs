@@ -8,6 +8,10 @@
 //! A handwritten implementation may write the right bytes through another structure. Wherever the
 //! kind or name of a type differs from the schema's, we assume that, and stop comparing.
 
+use std::cell::RefCell;
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::ser::{self, Serialize, Serializer};
 
 use super::fault::{EncodeError, Fault};
@@ -26,7 +30,11 @@ pub(crate) struct Encoding<'s> {
     is_guarded: bool,
     is_normalized: bool,
     is_message: bool,
+    misnamed: Option<&'s Misnamed>,
 }
+
+/// The bytes seen in each field that is read under another name than it is written.
+pub(crate) type Misnamed = RefCell<BTreeMap<String, BTreeSet<Vec<u8>>>>;
 
 impl<'s> Encoding<'s> {
     /// Writes whatever the type serializes, as format 1 does.
@@ -35,6 +43,7 @@ impl<'s> Encoding<'s> {
         is_guarded: false,
         is_normalized: false,
         is_message: false,
+        misnamed: None,
     };
 
     /// Without a schema, this only notices named fields that are left out.
@@ -61,6 +70,13 @@ impl<'s> Encoding<'s> {
     pub(crate) fn of_message(self) -> Self {
         Self {
             is_message: true,
+            ..self
+        }
+    }
+
+    pub(crate) fn recording(self, misnamed: &'s Misnamed) -> Self {
+        Self {
+            misnamed: Some(misnamed),
             ..self
         }
     }
@@ -256,20 +272,21 @@ impl<'a, 's> Encoder<'a, 's> {
 
     #[inline]
     fn begin_fields(self, owner: Owner, len: usize) -> Fields<'a, 's> {
-        let (fields, is_miscounted) = match self.shape {
-            Shape::Struct(name, fields) => (
-                &fields[..],
-                fields.len() != len
+        let (fields, suspect_counts) = match self.shape {
+            Shape::Struct(name, fields) => {
+                let is_miscounted = fields.len() != len;
+                let is_suspect = (is_miscounted || self.output.encoding.misnamed.is_some())
                     && (owner.variant.is_some() || name == owner.name)
-                    && self.are_traced(fields.iter().map(|field| field.shape)),
-            ),
-            _ => (&[][..], false),
+                    && self.are_traced(fields.iter().map(|field| field.shape));
+                (&fields[..], is_suspect.then_some([len, fields.len()]))
+            }
+            _ => (&[][..], None),
         };
         Fields {
             encoder: self,
             owner,
             fields,
-            miscount: is_miscounted.then_some([len, fields.len()]),
+            suspect_counts,
         }
     }
 }
@@ -529,22 +546,40 @@ struct Fields<'a, 's> {
     encoder: Encoder<'a, 's>,
     owner: Owner,
     fields: &'s [Field],
-    /// How many fields are written and read, if that differs. The error waits for the first field
-    /// that differs, in order to name it.
-    miscount: Option<[usize; 2]>,
+    /// How many fields are written and read, if their names must be compared. If the counts differ,
+    /// the error waits for the first field that does, in order to name it.
+    suspect_counts: Option<[usize; 2]>,
 }
 
+/// `written` has the field's name and a function that encodes it, or is `None` after the last one.
 #[cold]
 fn compare_field(
     owner: Owner,
     counts @ [written_count, read_count]: [usize; 2],
-    written: Option<&str>,
+    written: Option<(&str, &dyn Fn() -> Encoded<Vec<u8>>)>,
     read: Option<&Field>,
+    misnamed: Option<&Misnamed>,
 ) -> Encoded {
-    match (written, read) {
-        (Some(written), Some(read)) if read.names.iter().any(|name| name == written) => Ok(()),
-        _ if written_count > read_count => Err(owner.miscount(written, counts)),
-        _ => Err(owner.miscount(read.map(|field| field.names.first()), counts)),
+    let name = written.map(|(name, _)| name);
+    if read.is_some_and(|read| read.names.iter().any(|it| Some(it) == name)) {
+        return Ok(());
+    }
+
+    match written_count.cmp(&read_count) {
+        Ordering::Greater => Err(owner.miscount(name, counts)),
+        Ordering::Less => Err(owner.miscount(read.map(|field| field.names.first()), counts)),
+        Ordering::Equal => {
+            // `rename_all` may apply to only one direction.
+            let letters = |name: &str| name.replace(['_', '-'], "").to_lowercase();
+            if let (Some((name, encode)), Some(read), Some(misnamed)) = (written, read, misnamed)
+                && read.names.iter().all(|it| letters(it) != letters(name))
+            {
+                let mut misnamed = misnamed.borrow_mut();
+                let seen = misnamed.entry(owner.path(Some(name))).or_default();
+                seen.insert(encode()?);
+            }
+            Ok(())
+        }
     }
 }
 
@@ -557,8 +592,10 @@ macro_rules! write_fields {
             #[inline]
             fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Encoded {
                 let read = self.fields.split_off_first();
-                if let Some(counts) = self.miscount {
-                    compare_field(self.owner, counts, Some(name), read)?;
+                if let Some(counts) = self.suspect_counts {
+                    let encode = || Encoding::VERBATIM.encode(value);
+                    let misnamed = self.encoder.output.encoding.misnamed;
+                    compare_field(self.owner, counts, Some((name, &encode)), read, misnamed)?;
                 }
                 value.serialize(self.encoder.part(read.map(|field| field.shape)))
             }
@@ -572,8 +609,10 @@ macro_rules! write_fields {
 
             #[inline]
             fn end(self) -> Encoded {
-                match self.miscount {
-                    Some(counts) => compare_field(self.owner, counts, None, self.fields.first()),
+                match self.suspect_counts {
+                    Some(counts) => {
+                        compare_field(self.owner, counts, None, self.fields.first(), None)
+                    }
                     None => Ok(()),
                 }
             }

@@ -24,8 +24,8 @@ pub(crate) enum Fault {
     OmittedField(String),
     #[error(
         "`{place}` is where its type starts to write other fields than it reads ({written} \
-         instead of {read}). Remove `#[serde(skip_serializing)]`, `skip_deserializing` or \
-         `skip_serializing_if`, or use `skip`"
+         instead of {read}). Remove `#[serde(skip_serializing_if)]` or `skip_serializing`, and \
+         replace `skip_deserializing` with `skip`"
     )]
     OtherFields {
         place: String,
@@ -39,8 +39,8 @@ pub(crate) enum Fault {
     )]
     ShiftedVariant { written: String, read: String },
     #[error(
-        "the variant `{0}` is written, but could not be read back. Remove \
-         `#[serde(skip_deserializing)]` from it"
+        "the variant `{0}` is written, but could not be read back. Don't use it, or \
+         move it to the end, remove its `#[serde(skip_deserializing)]` and raise `VERSION`"
     )]
     UnreadableVariant(String),
     #[error(

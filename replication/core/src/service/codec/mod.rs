@@ -17,7 +17,7 @@ use super::{KEY_OF_SESSION, QueryContext, Reply};
 use crate::Format;
 use crate::reasons::REPLY_TOO_LARGE;
 use decoder::{Limits, TOO_DEEP, TOO_MANY_ITEMS};
-pub(crate) use encoder::Encoding;
+pub(crate) use encoder::{Encoding, Misnamed};
 pub use fault::EncodeError;
 pub(crate) use fault::Fault;
 pub(crate) use rules::Rules;
@@ -81,15 +81,19 @@ pub fn encode_request<T: Message>(request: &T) -> Result<Bytes, EncodeError> {
     encoding.encode(request).map(Bytes::from)
 }
 
-/// Appends the bytes that a table would now store for `row`.
+/// Appends the bytes that a table would now store for `row`. Where format 2 fails, format 1 panics.
 #[inline]
 pub fn encode_row<T: Message>(bytes: &mut Vec<u8>, row: &T) -> Result<(), EncodeError> {
-    let encoding = if Rules::guard_rows() {
+    let is_guarded = Rules::guard_rows();
+    let encoding = if is_guarded {
         Encoding::guarded(Known::of::<T>().schema()).normalized()
     } else {
         Encoding::VERBATIM
     };
-    encoding.append(bytes, row)
+    match encoding.append(bytes, row) {
+        Err(why) if !is_guarded => panic_unencodable::<T>(&why),
+        result => result,
+    }
 }
 
 #[inline]
@@ -183,23 +187,7 @@ fn message_limits() -> Limits {
         } else {
             EMPTY_ITEMS_MAX
         },
-        ..Limits::NONE
     }
-}
-
-/// Checks that a stored value decodes, without holding all of a large one in memory.
-pub(super) fn check_decodes<T: DeserializeOwned>(bytes: &[u8]) -> Result<(), DecodeError> {
-    const WHOLE_LEN_MAX: usize = 16 << 20;
-    let shortened = Limits {
-        items_kept: super::PARTITIONS_MAX,
-        ..Limits::NONE
-    };
-
-    // A type may have missed the items that we dropped, so only the whole value can refute it.
-    if bytes.len() > WHOLE_LEN_MAX && matches!(shortened.decode::<T>(bytes), Ok((_, []))) {
-        return Ok(());
-    }
-    decode::<T>(bytes).map(drop)
 }
 
 fn reject_trailing<T>(decoded: Result<(T, &[u8]), DecodeError>) -> Result<T, DecodeError> {

@@ -263,6 +263,11 @@ impl ByteTable {
         }))
     }
 
+    /// Returns a copy that shares all layers, and doesn't count against the quota.
+    pub(crate) fn share(&self) -> Self {
+        Self::from_layers(self.read().share())
+    }
+
     pub(crate) fn clone_handle(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
@@ -310,7 +315,7 @@ impl Clone for ByteTable {
         // quota nor pile up layers. After a refusal, the node discards it.
         if is_taking_view() {
             let view = self.read_view();
-            return view.unwrap_or_else(|| Self::from_layers(self.read().share()));
+            return view.unwrap_or_else(|| self.share());
         }
 
         let copy = Self::from_layers(self.read().copy());

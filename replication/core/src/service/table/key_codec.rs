@@ -67,7 +67,7 @@ pub(super) fn guard_key<K: Message + Ord, Q: Borrow<K>>(key: impl FnOnce() -> Q)
         && !Known::of::<K>().is_lossless
         && let Some(why) = find_loss(key().borrow())
     {
-        panic!("a table cannot store this `{}`: {why}", type_name::<K>());
+        panic!("a table cannot use this `{}`: {why}", type_name::<K>());
     }
 }
 

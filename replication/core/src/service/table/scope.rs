@@ -23,8 +23,6 @@ enum Scope {
     Collecting(Vec<ByteTable>),
     Providing(Vec<Option<ByteTable>>),
     Inspecting(Summary),
-    /// Like `Providing`, with an empty table for every number.
-    Pretending,
 }
 
 /// Summarizes all tables in a service's state, identically in every binary.
@@ -90,14 +88,12 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R
     deserialize()
 }
 
-pub(crate) fn is_collecting() -> bool {
-    SCOPE.with_borrow(|scope| matches!(scope, Scope::Collecting(_)))
-}
-
-/// Supplies an empty table for each one that [`collect`] has replaced, to test the other fields.
-pub(crate) fn pretend<R>(deserialize: impl FnOnce() -> R) -> R {
-    let _guard = ScopeGuard(SCOPE.replace(Scope::Pretending));
-    deserialize()
+/// Returns constant-time copies of the tables that [`collect`] has found so far, if it is running.
+pub(crate) fn copy_collected() -> Vec<ByteTable> {
+    SCOPE.with_borrow(|scope| match scope {
+        Scope::Collecting(tables) => tables.iter().map(ByteTable::share).collect(),
+        _ => Vec::new(),
+    })
 }
 
 /// The total bytes that this thread has added to tables' in-memory layers, plus a charge for each
@@ -112,7 +108,6 @@ pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }
 
-#[derive(Default)]
 pub(super) struct TableParts {
     pub(super) pairs: ByteTable,
     /// The catalog and the rows in earlier layouts, if any.
@@ -156,14 +151,14 @@ pub(super) fn register(
             }
             Some(0)
         }
-        Scope::None | Scope::Providing(_) | Scope::Pretending => None,
+        Scope::None | Scope::Providing(_) => None,
     })
 }
 
 fn take_registered(number: u64) -> Option<TableParts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else {
-            return Some(TableParts::default());
+            return None;
         };
 
         let first_index = number as u32 as usize;
@@ -269,8 +264,7 @@ impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de>
         self,
         deserializer: D,
     ) -> Result<Deserialized<T>, D::Error> {
-        let is_providing =
-            SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_) | Scope::Pretending));
+        let is_providing = SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_)));
         if !is_providing {
             return deserializer.deserialize_map(self);
         }

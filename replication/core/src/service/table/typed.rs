@@ -44,7 +44,8 @@ use crate::service::{Message, decode, encode, encode_row, type_name};
 /// # Panics
 /// Methods panic if a key or row fails to serialize, or can't be deserialized again.
 /// [`put`](Self::put) panics before it changes anything if a serde attribute makes the row
-/// unreadable, or if the key would share its row with a different one.
+/// unreadable. It and [`delete`](Self::delete) also refuse a key that would share its row with a
+/// different one.
 pub struct Table<K, V> {
     /// The rows in the active version's layout.
     pairs: ByteTable,
@@ -145,6 +146,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Deletes the row for `key`, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
+        guard_key::<K, _>(|| key.to_owned());
         with_encoded_key(key, |key| {
             self.delete_encoded(key)
                 .map(|(row, mapping)| decode_row(&row, mapping))

@@ -6,6 +6,7 @@
 mod client_hello;
 mod descriptor;
 mod migration;
+mod older;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -16,4 +17,5 @@ pub use client_hello::{ClientHello, Fit};
 pub(super) use descriptor::Schemas;
 pub use descriptor::{DESCRIPTOR_LEN_MAX, Descriptor};
 pub use migration::Migration;
+pub(super) use older::{COMPATIBILITY_CHECKED, OlderVersion};
 pub use versions::{Incompatibility, Versions};

@@ -22,6 +22,7 @@ use r2p2::{Address, Instant};
 use self::forwarders::Forwarders;
 use self::quota::QuotaGate;
 use super::bodies::{Bodies, Duplicate, Queued};
+use crate::Format;
 use crate::admin::{AdminMessage, AdminReply, RefusalReason};
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
@@ -35,13 +36,14 @@ use crate::node::output::status::Queue;
 use crate::node::output::{AdminRequest, Outbox, Output};
 use crate::panics::catch;
 use crate::requests::unordered::Arrival;
-use crate::service::{Class, DESCRIPTOR_LEN_MAX};
+use crate::service::{Class, DESCRIPTOR_LEN_MAX, Rules};
 
 pub(crate) struct Intake {
     config: Arc<NodeConfig>,
     server: Server,
     classify: fn(u32, &[u8]) -> Class,
     service_version: u32,
+    format: Format,
     request_max: usize,
     served_cluster: ClusterId,
     forwarders: Forwarders,
@@ -154,6 +156,7 @@ impl Intake {
             server: Server::new(server_config(config)),
             classify,
             service_version: 0,
+            format: Format::NEWEST,
             request_max: config.limits.request_max,
             served_cluster: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
@@ -170,6 +173,7 @@ impl Intake {
     /// Adopts the cluster id and the latest `settings`, committed or not.
     pub(crate) fn apply_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.service_version = settings.service_version();
+        self.format = settings.service.format();
         self.quota.set_setting(settings.table_quota());
 
         // Until our full id is known, use the one in the settings.
@@ -403,6 +407,8 @@ impl Intake {
     /// Runs the service's classifier on each operation of a request, catching panics.
     #[inline]
     fn classify(&self, head: &RequestHead, body: &[u8]) -> Classes {
+        // A request that only one format can decode must not turn from a read into a write.
+        let _rules = Rules::enter(self.format);
         let classify_one =
             |body, position: u32| match catch(|| (self.classify)(self.service_version, body)) {
                 Ok(class) => Classes {

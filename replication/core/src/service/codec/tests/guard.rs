@@ -127,6 +127,13 @@ fn startup_names_the_field_or_variant_and_the_remedy() {
         _secret: u8,
     }
     #[derive(Serialize, Deserialize)]
+    struct Swapped {
+        #[serde(skip_serializing)]
+        _password: String,
+        #[serde(skip_deserializing)]
+        display: String,
+    }
+    #[derive(Serialize, Deserialize)]
     enum OneWay {
         Open,
         #[serde(skip_serializing)]
@@ -146,6 +153,7 @@ fn startup_names_the_field_or_variant_and_the_remedy() {
     assert_refused_at_startup::<Pair>(["`Pair`", "1 instead of 2"]);
     assert_refused_at_startup::<Unread>(["`Unread`", "3 instead of 2"]);
     assert_refused_at_startup::<Unwritten>(["`Unwritten::_secret`", "skip_serializing"]);
+    assert_refused_at_startup::<Swapped>(["`Swapped::display`", "with `skip`"]);
     assert_refused_at_startup::<OneWay>(["`OneWay::Legacy`", "skip_serializing"]);
     assert_refused_at_startup::<Signed>(["changes when it is written", "serialize_with"]);
 }
@@ -158,8 +166,10 @@ fn harmless_attributes_and_ordinary_crates_pass() {
         #[serde(alias = "Earlier")]
         Renamed(u8, #[serde(skip)] u8, u8),
         Fields {
-            #[serde(rename(serialize = "out"), alias = "a")]
+            #[serde(rename(serialize = "ID"), alias = "a")]
             id: uuid::Uuid,
+            #[serde(rename(serialize = "out"))]
+            note: Option<String>,
             #[serde(skip)]
             _cache: u8,
             #[serde(default = "usual_port")]
@@ -185,6 +195,9 @@ fn a_flawed_build_runs_only_in_format_1_and_offers_nothing_newer() {
     let own = flawed.own();
     assert_eq!(own.format(), Format::FIRST);
     assert_eq!(flawed.check(own), Ok(()));
+    // Its snapshots still have to decode, and that is all.
+    assert_eq!(snapshot(Some(Status::Paid)), Ok(()));
+    assert!(snapshot(Some(Status::Refunded)).is_err());
     assert!(flawed.warnings()[0].contains("`Status::Paid`"));
     assert!(matches!(
         flawed.check(&own.with_format(Format::SECOND)),
@@ -235,6 +248,24 @@ fn what_startup_cannot_see_is_refused_before_it_is_stored_or_sent() {
 }
 
 #[test]
+fn a_snapshot_is_checked_whole_and_with_its_real_tables() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(try_from = "(Vec<u32>, Table<u32, ()>)")]
+    struct Tree(Vec<u32>, Table<u32, ()>);
+    impl TryFrom<(Vec<u32>, Table<u32, ()>)> for Tree {
+        type Error = &'static str;
+        fn try_from((roots, nodes): (Vec<u32>, Table<u32, ()>)) -> Result<Self, Self::Error> {
+            let is_valid = roots.iter().all(|root| nodes.contains(root));
+            is_valid.then_some(Self(roots, nodes)).ok_or("no such node")
+        }
+    }
+
+    let nodes = || Table::from_iter((0..1000).map(|node| (node, ())));
+    assert_eq!(snapshot(Tree((0..1000).collect(), nodes())), Ok(()));
+    assert!(snapshot(Tree((1..=1000).rev().collect(), nodes())).is_err());
+}
+
+#[test]
 fn keys_that_would_share_a_row_are_refused() {
     #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     struct Seat(u8, #[serde(skip)] u8);
@@ -260,6 +291,12 @@ fn keys_that_would_share_a_row_are_refused() {
         assert!(rows == 0 && panic.contains("share a row"), "{panic}");
     }
     assert_eq!(put(Format::SECOND, &Seat(1, 0), &()).0, 1);
+    let mut seats = Table::from_iter([(Seat(1, 0), ())]);
+    let delete = || {
+        let _rules = Rules::enter(Format::SECOND);
+        seats.delete(&Seat(1, 1))
+    };
+    assert!(catch(delete).is_err() && seats.len() == 1);
     assert_eq!(put(Format::FIRST, &Seat(1, 1), &()).0, 1);
 
     let flawed = versions::<Table<Total, ()>, ()>().unwrap();

@@ -2,7 +2,6 @@
 
 mod guard;
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use proptest::prelude::*;
@@ -92,15 +91,17 @@ proptest! {
 }
 
 #[test]
-fn a_list_of_bytes_is_copied_whole_unless_it_has_its_own_visitor() {
-    // Only item by item could a list be shortened.
-    let limits = Limits {
-        items_kept: 1,
-        ..Limits::NONE
+fn a_list_of_bytes_is_copied_whole() {
+    // Only bytes that are read one by one count as items.
+    let decodes = |bytes| {
+        Limits {
+            depth: 1,
+            empty_items: 0,
+        }
+        .decode::<(Vec<u8>, Vec<()>)>(bytes)
+        .is_ok()
     };
-    let bytes = [3, 7, 8, 9];
-    assert_eq!(limits.decode::<Vec<u8>>(&bytes).unwrap().0, [7, 8, 9]);
-    assert_eq!(limits.decode::<VecDeque<u8>>(&bytes).unwrap().0, [9]);
+    assert!(decodes(&[2, 7, 8, 4]) && !decodes(&[2, 7, 8, 5]));
     assert!(byte_lists::is_byte::<<&Vec<u8> as IntoIterator>::Item>());
 }
 
@@ -122,36 +123,4 @@ fn items_without_data_are_limited_in_total_but_not_in_format_1_or_when_stored() 
     let endless = encode(&(1_u64 << 63));
     assert!(decode_request::<Vec<()>>(&endless).is_none());
     assert!(decode_request::<BTreeMap<(), ()>>(&endless).is_none());
-}
-
-#[test]
-fn a_large_value_is_checked_item_by_item() {
-    thread_local!(static ALIVE_AND_MOST: Cell<[usize; 2]> = const { Cell::new([0; 2]) });
-
-    #[derive(Deserialize)]
-    #[serde(try_from = "String")]
-    struct Page;
-    impl TryFrom<String> for Page {
-        type Error = &'static str;
-        fn try_from(text: String) -> Result<Self, Self::Error> {
-            let [alive, most] = ALIVE_AND_MOST.get();
-            ALIVE_AND_MOST.set([alive + 1, most.max(alive + 1)]);
-            Some(Self).filter(|_| !text.is_empty()).ok_or("empty")
-        }
-    }
-    impl Drop for Page {
-        fn drop(&mut self) {
-            let [alive, most] = ALIVE_AND_MOST.get();
-            ALIVE_AND_MOST.set([alive - 1, most]);
-        }
-    }
-
-    let mut pages = vec!["a".repeat(10_000); 1000];
-    let state = |pages: &[String]| encode(&(pages, BTreeMap::from_iter((0_u32..).zip(pages))));
-    let check = |bytes: Bytes| check_decodes::<(Vec<Page>, BTreeMap<u32, Page>)>(&bytes);
-    assert_eq!(check(state(&pages)), Ok(()));
-    assert_eq!(ALIVE_AND_MOST.get(), [0, 128]);
-
-    pages[500].clear();
-    assert!(check(state(&pages)).is_err());
 }

@@ -9,7 +9,7 @@ use super::samples::Style;
 use super::tracer::{Goal, Tracer};
 use crate::panics::catch;
 use crate::service::Message;
-use crate::service::codec::{Encoding, Fault, try_decode_prefix};
+use crate::service::codec::{Encoding, Fault, Misnamed, try_decode_prefix};
 use crate::service::schema::Schema;
 
 /// Returns the first flaw of `T`, or fails with a fatal one. `flaw` is one that was found in the
@@ -19,18 +19,35 @@ pub(super) fn find_flaw<T: Message>(
     schema: &Schema,
     mut flaw: Option<String>,
 ) -> Result<Option<String>, String> {
+    let misnamed = Misnamed::default();
+    let encoding = Encoding::guarded(Some(schema)).recording(&misnamed);
     for (sample, place) in samples::<T>(tracer, &[Style::Empty, Style::Plain]) {
-        flaw = flaw.or_else(|| flaw_in(&sample, &place, schema));
+        flaw = flaw.or_else(|| flaw_in(&sample, &place, encoding));
         if let Some(fatal) = fatal_flaw_in(&sample, &place) {
             return Err(flaw.unwrap_or(fatal));
         }
     }
 
-    Ok(flaw.or_else(|| {
+    Ok(flaw.or_else(|| unread_field(&misnamed)).or_else(|| {
         samples::<T>(tracer, &[Style::Omitted]).find_map(|(sample, place)| {
-            flaw_in(&sample, &place, schema).or_else(|| fatal_flaw_in(&sample, &place))
+            flaw_in(&sample, &place, encoding).or_else(|| fatal_flaw_in(&sample, &place))
         })
     }))
+}
+
+/// Finds a field that is only written, in a struct with as many fields that are only read.
+///
+/// It looks like a field that is renamed in one direction, except that no sample could change it.
+fn unread_field(misnamed: &Misnamed) -> Option<String> {
+    let misnamed = misnamed.borrow();
+    let (field, _) = misnamed
+        .iter()
+        .find(|(_, values)| values.len() == 1 && !values.contains(&Vec::new()))?;
+    Some(format!(
+        "the field `{field}` is written where another one is read. Replace \
+         `#[serde(skip_serializing)]` and `skip_deserializing` with `skip`. If the field only has \
+         another name when it is read, add this one as an `alias`"
+    ))
 }
 
 /// Generates a sample in each style through each slot of `T`, with the slot's name.
@@ -50,9 +67,9 @@ pub(super) fn samples<T: Message>(
 }
 
 /// Ignores the type's own errors, which the synthetic value may have caused.
-fn flaw_in<T: Message>(sample: &T, place: &str, schema: &Schema) -> Option<String> {
+fn flaw_in<T: Message>(sample: &T, place: &str, encoding: Encoding<'_>) -> Option<String> {
     let check = || {
-        let mut first = match Encoding::guarded(Some(schema)).encode(sample) {
+        let mut first = match encoding.encode(sample) {
             Ok(bytes) => bytes,
             Err(error) if matches!(error.fault(), Fault::Custom(_)) => return None,
             Err(error) => return Some(error.to_string()),
