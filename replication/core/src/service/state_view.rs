@@ -58,7 +58,7 @@ fn encode_state<S: Service>(
 
     let encoded = match older {
         Some(older) => encode_older(service, &older.state, NewVariants::Refused, encoding),
-        None => encoding.encode(service),
+        None => encoding.encode_with_capacity(service, 4096),
     };
     encoded.map_err(|why| match why.fault() {
         Fault::Custom(text) if text.starts_with(NEW_VARIANT) => format!(

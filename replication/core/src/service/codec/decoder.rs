@@ -35,7 +35,7 @@ impl Limits {
     };
 
     /// Returns the value at the start of `bytes`, and the rest.
-    #[inline]
+    #[inline(always)]
     pub(super) fn decode<'de, T: Deserialize<'de>>(
         self,
         bytes: &'de [u8],

@@ -109,7 +109,16 @@ impl<'s> Encoding<'s> {
 
     #[inline]
     pub(crate) fn encode<T: Serialize + ?Sized>(self, value: &T) -> Encoded<Vec<u8>> {
-        let mut bytes = Vec::new();
+        self.encode_with_capacity(value, 0)
+    }
+
+    #[inline]
+    pub(crate) fn encode_with_capacity<T: Serialize + ?Sized>(
+        self,
+        value: &T,
+        capacity: usize,
+    ) -> Encoded<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(capacity);
         self.append(&mut bytes, value)?;
         Ok(bytes)
     }

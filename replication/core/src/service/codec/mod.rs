@@ -77,7 +77,7 @@ pub(crate) fn try_encoded_len<T: Serialize + ?Sized>(value: &T) -> postcard::Res
 
 /// Encodes a request, or fails if the nodes would not get the same value.
 pub fn encode_request<T: Message>(request: &T) -> Result<Bytes, EncodeError> {
-    let encoding = Encoding::guarded(Known::of::<T>().schema()).of_message();
+    let encoding = Encoding::guarded(Known::schema_of::<T>()).of_message();
     encoding.encode(request).map(Bytes::from)
 }
 
@@ -86,7 +86,7 @@ pub fn encode_request<T: Message>(request: &T) -> Result<Bytes, EncodeError> {
 pub fn encode_row<T: Message>(bytes: &mut Vec<u8>, row: &T) -> Result<(), EncodeError> {
     let is_guarded = Rules::guard_rows();
     let encoding = if is_guarded {
-        Encoding::guarded(Known::of::<T>().schema()).normalized()
+        Encoding::guarded(Known::schema_of::<T>()).normalized()
     } else {
         Encoding::VERBATIM
     };
@@ -101,7 +101,7 @@ pub(super) fn encode_reply<T: Message>(value: &T, context: &QueryContext, reply:
     let format = context.format();
     let encoding = match format {
         Format::FIRST => Encoding::VERBATIM,
-        _ => Encoding::guarded(Known::of::<T>().schema()).normalized(),
+        _ => Encoding::guarded(Known::schema_of::<T>()).normalized(),
     };
     if let Err(why) = reply.write_with(|bytes| encoding.of_message().append(bytes, value)) {
         reply.fail(&format!(
@@ -203,7 +203,7 @@ fn reject_trailing<T>(decoded: Result<(T, &[u8]), DecodeError>) -> Result<T, Dec
 
 /// Decodes a request and its optional trailing idempotency key, or returns `None` if it is
 /// malformed.
-#[inline]
+#[inline(always)]
 pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
     let (request, rest) = message_limits().decode(bytes).ok()?;
     if rest.is_empty() {

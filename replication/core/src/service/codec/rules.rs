@@ -10,31 +10,31 @@ use std::cell::Cell;
 use crate::Format;
 
 thread_local! {
-    /// `None` outside of calls, such as in a client, a constructor or a restore.
-    static FORMAT: Cell<Option<Format>> = const { Cell::new(None) };
+    /// The format's number, or 0 outside of calls, such as in a client, a constructor or a restore.
+    static FORMAT: Cell<u8> = const { Cell::new(0) };
 }
 
 /// Restores the previous rules when dropped.
-pub(crate) struct Rules(Option<Format>);
+pub(crate) struct Rules(u8);
 
 impl Rules {
     #[inline]
     #[must_use]
     pub(crate) fn enter(format: Format) -> Self {
-        Self(FORMAT.replace(Some(format)))
+        Self(FORMAT.replace(format.number()))
     }
 
     /// Whether this thread must behave exactly like a build that has only format 1.
     #[inline]
     pub(crate) fn are_of_format_1() -> bool {
-        FORMAT.get() == Some(Format::FIRST)
+        FORMAT.get() == Format::FIRST.number()
     }
 
     /// Whether rows are checked and normalized. Those of the initial state aren't, because it is
     /// created before the format is known, and must be equal in all builds.
     #[inline]
     pub(crate) fn guard_rows() -> bool {
-        FORMAT.get() > Some(Format::FIRST)
+        FORMAT.get() > Format::FIRST.number()
     }
 }
 

@@ -10,8 +10,7 @@ use crate::service::Message;
 /// What tracing has found out about a request, reply, event, key or row type.
 pub(crate) struct Known {
     pub(crate) traced: Result<Traced, String>,
-    /// Whether the type is made only of standard types that store their whole value.
-    pub(crate) is_lossless: bool,
+    is_lossless: bool,
 }
 
 /// Rust has no generic statics, so this is a hash table whose chains only grow.
@@ -44,14 +43,36 @@ impl Known {
     fn trace<T: Message>() -> Self {
         Self {
             traced: trace_binary::<T>(false),
-            is_lossless: is_lossless(type_name::<T>()),
+            is_lossless: has_lossless_name(type_name::<T>()),
         }
     }
 
+    /// Returns the schema for the encoder to follow, if there is anything to check.
     #[inline]
-    pub(crate) fn schema(&self) -> Option<&Schema> {
-        Some(&self.traced.as_ref().ok()?.schema)
+    pub(crate) fn schema_of<T: Message>() -> Option<&'static Schema> {
+        if is_primitive::<T>() {
+            return None;
+        }
+        Some(&Self::of::<T>().traced.as_ref().ok()?.schema)
     }
+
+    /// Whether `T` is made only of standard types that store their whole value.
+    #[inline]
+    pub(crate) fn is_lossless<T: Message>() -> bool {
+        is_primitive::<T>() || Self::of::<T>().is_lossless
+    }
+}
+
+/// The compiler evaluates this, which saves the lookup for the most common keys and rows.
+#[inline(always)]
+fn is_primitive<T: 'static>() -> bool {
+    let id = TypeId::of::<T>();
+    id == TypeId::of::<String>()
+        || id == TypeId::of::<Vec<u8>>()
+        || id == TypeId::of::<u64>()
+        || id == TypeId::of::<u32>()
+        || id == TypeId::of::<i64>()
+        || id == TypeId::of::<()>()
 }
 
 impl Entry {
@@ -67,7 +88,7 @@ impl Entry {
 
 /// A schema can't tell this, because it doesn't show skipped fields or conversions. A wrong `false`
 /// only costs time.
-fn is_lossless(name: &str) -> bool {
+fn has_lossless_name(name: &str) -> bool {
     const NAMES: &str = "bool char i8 i16 i32 i64 i128 isize u8 u16 u32 u64 u128 usize \
         alloc::string::String alloc::vec::Vec core::option::Option core::time::Duration uuid::Uuid";
 

@@ -34,8 +34,11 @@ pub(super) fn with_encoded_key<K: Serialize + ?Sized, R>(
 
     let mut buffer = BUFFER.take();
     buffer.clear();
-    key.serialize(&mut memcomparable::Serializer::new(&mut buffer))
+    // It writes byte by byte, which is twice as fast if it owns the buffer.
+    let mut serializer = memcomparable::Serializer::new(buffer);
+    key.serialize(&mut serializer)
         .unwrap_or_else(|error| panic!("a key of a table cannot be encoded: {error}"));
+    let mut buffer = serializer.into_inner();
     let result = f(&mut buffer);
 
     if buffer.capacity() <= REUSED_CAPACITY_MAX {
@@ -64,7 +67,7 @@ fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
 #[inline]
 pub(super) fn guard_key<K: Message + Ord, Q: Borrow<K>>(key: impl FnOnce() -> Q) {
     if Rules::guard_rows()
-        && !Known::of::<K>().is_lossless
+        && !Known::is_lossless::<K>()
         && let Some(why) = find_loss(key().borrow())
     {
         panic!("a table cannot use this `{}`: {why}", type_name::<K>());
@@ -77,7 +80,7 @@ fn find_loss<K: Message + Ord>(key: &K) -> Option<String> {
         return None;
     }
 
-    let encoding = Encoding::guarded(Known::of::<K>().schema());
+    let encoding = Encoding::guarded(Known::schema_of::<K>());
     Some(match encoding.encode(key) {
         Err(why) => why.to_string(),
         Ok(_) => "its stored form is that of a different key, so the two would share a row. A key \
