@@ -13,14 +13,14 @@ use hovercraft_core::{Class, NodeId, StateMachine};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
 
 use crate::audit::{AuditForm, Auditor};
 use crate::checked::CheckedLoad;
 use crate::checked::recorded::Recorded;
 use crate::checked::replay::Replay;
 use crate::health::Finding;
-use crate::json::{from_text, to_json};
+use crate::json::{Aliases, Input, ParseError, schema_of, to_json};
 use crate::methods::{JsonMethod, JsonMethods};
 use crate::output::Failure;
 use crate::replica::Replica;
@@ -59,8 +59,6 @@ pub struct CounterRequests {
 pub struct Codec {
     /// Media type of the text form, such as `application/json`.
     pub media_type: &'static str,
-    /// Encodes a request given as text.
-    pub parse: fn(&[u8]) -> Result<Bytes, String>,
     /// Classifies an encoded request.
     pub class: fn(&Bytes) -> Class,
     /// Adds an idempotency key to an encoded request, if the service supports them.
@@ -71,11 +69,27 @@ pub struct Codec {
     pub show_event: fn(&Bytes) -> Result<Bytes, String>,
     /// The request, reply and event schemas, in that order, if the text form is JSON.
     pub schemas: LazyLock<Option<[Schema; 3]>>,
+    parse: fn(Input<'_>) -> Result<Bytes, ParseError>,
+    aliases: OnceLock<Aliases>,
     declared_methods: &'static [Method],
     methods: OnceLock<JsonMethods>,
 }
 
 impl Codec {
+    /// Encodes a request given as text. Gives up early if it's certain to exceed `size_max` bytes.
+    #[inline]
+    pub fn parse(&self, text: &[u8], size_max: usize) -> Result<Bytes, ParseError> {
+        let aliases = self.aliases.get_or_init(|| match &*self.schemas {
+            Some([request, ..]) => Aliases::of(request),
+            None => Aliases::default(),
+        });
+        (self.parse)(Input {
+            text,
+            aliases,
+            size_max,
+        })
+    }
+
     /// Returns the service's methods, whose shapes refer to [`schemas`](Self::schemas).
     pub fn methods(&self) -> &JsonMethods {
         self.methods.get_or_init(|| {
@@ -172,6 +186,7 @@ impl AnyApp {
             codec: Codec {
                 class: classify::<K, S>,
                 parse: S::parse,
+                aliases: OnceLock::new(),
                 show_reply: S::show_reply,
                 show_event: S::show_event,
                 with_key: S::with_key,
@@ -237,7 +252,8 @@ impl AnyApp {
 
         self.json = Some(Codec {
             media_type: "application/json",
-            parse: |text| F::encode(from_text(text)?),
+            parse: |input| F::encode(input.read()?).map_err(ParseError::custom),
+            aliases: OnceLock::new(),
             class: self.codec.class,
             with_key: self.codec.with_key,
             show_reply: |reply| to_json(&F::decode_reply(reply)?).map(Bytes::from),
@@ -245,8 +261,8 @@ impl AnyApp {
             schemas: LazyLock::new(|| {
                 Some([
                     Schema::of_text::<F::Request>(),
-                    Schema::of_text::<F::Reply>(),
-                    Schema::of_text::<F::Event>(),
+                    schema_of::<F::Reply>(),
+                    schema_of::<F::Event>(),
                 ])
             }),
             declared_methods: &[],
@@ -269,7 +285,11 @@ impl AnyApp {
             .trim_ascii_start()
             .first()
             .map_or(request.is_empty(), u8::is_ascii_graphic);
-        let has_byte_order_mark = request.starts_with("\u{feff}".as_bytes());
+        // UTF-16 counts too, so that the error names it.
+        let has_byte_order_mark = matches!(
+            request,
+            [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]
+        );
 
         if is_text || has_byte_order_mark {
             self.codec()

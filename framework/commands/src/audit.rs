@@ -111,7 +111,6 @@ mod tests {
     #[derive(Serialize, Deserialize)]
     enum Request {
         Pay(u128),
-        /// JSON can't represent this map's keys.
         Place(BTreeMap<(u8, u8), u8>),
     }
 
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_json_form_is_hex() {
+    fn only_what_does_not_decode_is_hex() {
         let typed = Auditor::new(AuditForm::typed::<Till>());
         assert_eq!(
             typed.format_request(&Bytes::from_static(b"\xffa")).json,
@@ -167,7 +166,7 @@ mod tests {
             typed
                 .format_request(&encode(&Request::Place([((2, 3), 4)].into())))
                 .json,
-            r#"{"hex":"0101020304"}"#
+            r#"{"Place":[[[2,3],4]]}"#
         );
         assert_eq!(typed.format_reply(b"\x09"), r#"{"hex":"09"}"#);
 

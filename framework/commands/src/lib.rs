@@ -20,7 +20,7 @@ pub mod any_app;
 pub mod audit;
 pub mod catalog;
 mod definition;
-mod json;
+pub mod json;
 pub mod methods;
 pub mod requests;
 mod runnable;

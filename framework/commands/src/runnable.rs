@@ -5,9 +5,10 @@ use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{
     Bytewise, ClientHello, Method, StateMachine, Valuewise, decode_message, encode, with_key,
 };
+use serde::de::Error as _;
 
 use crate::audit::AuditForm;
-use crate::json::{from_text, to_json};
+use crate::json::{Input, ParseError, schema_of, to_json};
 
 /// A [`Service`] or [`StateMachine`] whose requests and replies can be converted to and from text.
 ///
@@ -18,9 +19,9 @@ pub trait Runnable<Kind>: Subject<Kind> {
     #[doc(hidden)]
     const MEDIA_TYPE: &'static str;
 
-    /// Encodes a request given as text. The error is a message for the user.
+    /// Encodes a request given as text.
     #[doc(hidden)]
-    fn parse(text: &[u8]) -> Result<Bytes, String>;
+    fn parse(input: Input<'_>) -> Result<Bytes, ParseError>;
 
     /// The inverse of `parse`, or `None` for raw bytes.
     #[doc(hidden)]
@@ -58,11 +59,10 @@ pub trait Runnable<Kind>: Subject<Kind> {
 impl<S: Service> Runnable<Valuewise> for S {
     const MEDIA_TYPE: &'static str = "application/json";
 
-    fn parse(text: &[u8]) -> Result<Bytes, String> {
-        let request = encode(&S::oldest_form(from_text(text)?));
-        // Decode the request again to enforce the nesting limit. The JSON parser has its own limit,
-        // but doesn't count nested `Option`s.
-        decode_message::<<S as Service>::Request>(&request)?;
+    fn parse(input: Input<'_>) -> Result<Bytes, ParseError> {
+        let request = encode(&S::oldest_form(input.read()?));
+        // Decode the request as a node will. Defaults can make it deeper than its JSON.
+        decode_message::<<S as Service>::Request>(&request).map_err(ParseError::custom)?;
         Ok(request)
     }
 
@@ -91,9 +91,9 @@ impl<S: Service> Runnable<Valuewise> for S {
 
     fn schemas() -> Option<[Schema; 3]> {
         Some([
-            Schema::of_text::<S::Request>(),
-            Schema::of_text::<S::Reply>(),
-            Schema::of_text::<S::Event>(),
+            schema_of::<S::Request>(),
+            schema_of::<S::Reply>(),
+            schema_of::<S::Event>(),
         ])
     }
 
@@ -109,8 +109,8 @@ impl<S: Service> Runnable<Valuewise> for S {
 impl<M: StateMachine> Runnable<Bytewise> for M {
     const MEDIA_TYPE: &'static str = "application/octet-stream";
 
-    fn parse(text: &[u8]) -> Result<Bytes, String> {
-        Ok(Bytes::copy_from_slice(text))
+    fn parse(input: Input<'_>) -> Result<Bytes, ParseError> {
+        Ok(Bytes::copy_from_slice(input.text))
     }
 
     fn show_request(_: &[u8]) -> Option<String> {

@@ -6,7 +6,7 @@ use std::process::Command;
 use hovercraft::client_key_of;
 use hovercraft_config::ClusterConfig;
 use serde_json::json;
-use system_tests::{Finished, Scratch, Up, counter, finish, run, until};
+use system_tests::{Finished, Scratch, Up, counter, finish, run, run_with_input, until};
 
 fn till() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jobs"));
@@ -37,6 +37,21 @@ fn methods_are_listed_without_a_cluster() {
         );
     }
     assert!(run(["call"]).bad(2).contains("whole requests"));
+}
+
+#[test]
+fn a_wrong_value_is_named_and_nothing_is_sent() {
+    let misspelled = r#"{"number": 0, "hash": 0, "Hash": 1}"#;
+    for (arguments, why) in [
+        (["ack", misspelled], "cursor: unknown field `Hash`"),
+        (["balances", r#"["a", 7]"#], "accounts[1]: invalid type"),
+    ] {
+        let refused = call("none.toml", &arguments);
+        assert!(refused.bad(2).contains(why), "{refused:?}");
+    }
+
+    let utf16 = run_with_input(["call", "-"], b"\xff\xfe{\0}\0");
+    assert!(utf16.bad(2).contains("UTF-16"), "{utf16:?}");
 }
 
 #[test]

@@ -13,7 +13,6 @@ use hyper::body::{Body as _, Incoming};
 use hyper::{HeaderMap, Response, StatusCode};
 
 use crate::caller::KeyFile;
-use crate::inspect::validate_request;
 use crate::limits::Slot;
 use crate::problem::{self, Problem};
 use crate::response::{Body, response};
@@ -140,14 +139,13 @@ impl Call {
         }
         let codec = app.codec_for(&text);
 
-        let explain = |why: &str| match method {
-            Some(method) => method.explain(why),
-            None => format!("not a valid {} request: {why}", app.name),
-        };
-        if let Some([schema, ..]) = &*codec.schemas {
-            validate_request(&text, schema, request_max, explain)?;
-        }
-        let mut request = (codec.parse)(&text).map_err(|why| Problem::invalid(explain(&why)))?;
+        let mut request = codec
+            .parse(&text, request_max)
+            .map_err(|error| match method {
+                _ if error.is_too_large() => Problem::too_long(request_max),
+                Some(method) => Problem::invalid(method.explain(error)),
+                None => Problem::invalid(format!("not a valid {} request: {error}", app.name)),
+            })?;
         drop(text);
 
         let class = (codec.class)(&request);

@@ -29,7 +29,6 @@ mod components;
 mod connections;
 mod events;
 mod health;
-mod inspect;
 mod limits;
 mod openapi;
 mod problem;

@@ -249,7 +249,7 @@ fn stream_responses(first_event: &str) -> Value {
     let description = format!(
         "A stream of server-sent events. {first_event}`message` carries an Event, and `missed` \
          the number of events that were lost. `unreadable` says why this server cannot decode an \
-         event. `end` comes last and carries an End."
+         event. `end` comes last and carries an End. Binary data is sent as {{\"hex\":\"…\"}}."
     );
     let content = json!({ "text/event-stream": { "schema": { "type": "string" } } });
     responses(

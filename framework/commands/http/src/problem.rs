@@ -93,8 +93,7 @@ impl Problem {
 
     pub(crate) fn undecodable_reply(why: &str) -> Self {
         let title = "this server cannot decode the reply";
-        let detail = format!("{why}; run this server with the active version of the service");
-        Self::new(StatusCode::BAD_GATEWAY, title, detail).with_executed(Executed::Yes)
+        Self::new(StatusCode::BAD_GATEWAY, title, why).with_executed(Executed::Yes)
     }
 
     /// Returns the body for a `method` that returned `error`, which is JSON. This isn't a `Problem`

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_commands::json::{Aliases, Input};
 use hovercraft_commands::methods::JsonMethod;
+use hovercraft_config::text;
 use hovercraft_core::service::KEY_OF_SESSION;
 use hovercraft_runtime::client::Class;
 use hovercraft_tls::Certified;
@@ -27,7 +29,7 @@ use crate::problem::Problem;
 use crate::response::{Body, no_content, response};
 use crate::session::{Lifetime, Session};
 use crate::sessions::Sessions;
-use crate::sse::{COMMENT, encode_event};
+use crate::sse::{COMMENT, encode_event, event_data};
 use crate::state::State;
 
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
@@ -384,7 +386,8 @@ impl AuthenticatedRequest<'_> {
         )
         .await?;
 
-        let reply_event = encode_event("reply", None, &guard.session().call(call).await?);
+        let reply = guard.session().call(call).await?;
+        let reply_event = encode_event("reply", None, &event_data(call.codec(), reply));
         let reply_event = self
             .budget()
             .charge(reply_event)
@@ -415,7 +418,6 @@ impl AuthenticatedRequest<'_> {
 
 fn parse_session_expiry(body: &[u8]) -> Result<Duration, Problem> {
     #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
     struct Options {
         expiry: Option<f64>,
     }
@@ -427,12 +429,15 @@ fn parse_session_expiry(body: &[u8]) -> Result<Duration, Problem> {
         ))
     };
 
-    let body = if body.trim_ascii().is_empty() {
-        b"{}"
-    } else {
-        body
+    let body = text::decode(body)
+        .map_err(|error| Problem::invalid(format!("cannot read the body: {error}")))?;
+    let is_empty = body.trim_ascii().is_empty();
+    let input = Input {
+        text: if is_empty { b"{}" } else { body.as_bytes() },
+        aliases: &Aliases::default(),
+        size_max: usize::MAX,
     };
-    let options: Options = serde_json::from_slice(body).map_err(|_| invalid())?;
+    let options: Options = input.read().map_err(|_| invalid())?;
     let seconds = options.expiry.unwrap_or(EXPIRY_DEFAULT.as_secs_f64());
     if !EXPIRY_RANGE.contains(&seconds) {
         return Err(invalid());
@@ -456,7 +461,13 @@ mod tests {
                 .map(|expiry| expiry.as_secs_f64())
         };
         assert_eq!(
-            ["", "{}", r#"{"expiry": 1}"#, r#"{"expiry": 120.0}"#].map(seconds),
+            [
+                "",
+                "\u{feff}{}\r\n",
+                r#"{"expiry": 1}"#,
+                r#"{"expiry": 120.0}"#
+            ]
+            .map(seconds),
             [10.0, 10.0, 1.0, 120.0].map(Some)
         );
         for wrong in [
@@ -464,6 +475,7 @@ mod tests {
             r#"{"expiry": 0.9}"#,
             r#"{"expiry": 121}"#,
             r#"{"expiry": "5"}"#,
+            r#"{"expiry": "NaN"}"#,
             r#"{"expires": 5}"#,
         ] {
             assert_eq!(seconds(wrong), None, "{wrong}");

@@ -22,7 +22,7 @@ use crate::call::Call;
 use crate::caller::Caller;
 use crate::limits::Slot;
 use crate::problem::Problem;
-use crate::sse::encode_event;
+use crate::sse::{encode_event, event_data};
 use crate::state::State;
 use crate::sync::lock;
 
@@ -249,7 +249,8 @@ impl Session {
         let codec = *lock(&self.codec);
         match event.ok_or(EndReason::Stopping)? {
             Notification::Event { number, body } => {
-                Ok(self.buffer_event(number, (codec.show_event)(&body)))
+                let data = (codec.show_event)(&body).map(|shown| event_data(codec, shown));
+                Ok(self.buffer_event(number, data))
             }
             Notification::Unreadable { number, reason } => {
                 Ok(self.buffer_event(number, Err(reason)))
@@ -276,7 +277,7 @@ impl Session {
                 tracing::warn!(
                     number,
                     reason,
-                    "this binary cannot decode an event from the service; upgrade it"
+                    "this binary cannot decode an event from the service"
                 );
                 encode_event("unreadable", Some(number), reason.as_bytes())
             }

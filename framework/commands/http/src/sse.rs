@@ -1,8 +1,29 @@
 //! Encoding of server-sent events.
 
 use bytes::Bytes;
+use hovercraft_commands::any_app::Codec;
+use hovercraft_commands::audit::hex;
 
 pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
+
+/// Returns a reply or event from `codec` in a form that survives a stream.
+pub(crate) fn event_data(codec: &Codec, shown: Bytes) -> Bytes {
+    if codec.media_type == "application/json" {
+        shown
+    } else {
+        text_or_hex(shown)
+    }
+}
+
+/// A stream is UTF-8, and a carriage return in it ends a line, so binary data has to be encoded.
+/// So does text that would be mistaken for that encoding.
+fn text_or_hex(bytes: Bytes) -> Bytes {
+    let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\t');
+    match str::from_utf8(&bytes) {
+        Ok(text) if !text.contains(is_binary) && !text.starts_with(r#"{"hex":"#) => bytes,
+        _ => hex(&bytes).to_string().into(),
+    }
+}
 
 /// Encodes a server-sent event. Each line of `data` becomes one `data:` field.
 pub(crate) fn encode_event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
@@ -25,6 +46,19 @@ pub(crate) fn encode_event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_plain_text_is_sent_as_it_is() {
+        for (bytes, data) in [
+            (&b" a\n\tb\n"[..], " a\n\tb\n"),
+            (b"a\r", r#"{"hex":"610d"}"#),
+            (b"\xff", r#"{"hex":"ff"}"#),
+            (b"\0", r#"{"hex":"00"}"#),
+            (br#"{"hex":"#, r#"{"hex":"7b22686578223a"}"#),
+        ] {
+            assert_eq!(text_or_hex(bytes.into()), data);
+        }
+    }
 
     #[test]
     fn events_have_one_field_for_each_line() {

@@ -8,14 +8,17 @@
 //! The per-call code is `#[inline]`, so that it's compiled with the HTTP server. The release
 //! profile doesn't optimize this crate.
 
-use std::fmt;
+use std::{fmt, iter};
 
+use hovercraft_config::text::{self, escape};
 use hovercraft_core::Class;
 use hovercraft_core::service::schema::{Field, Names, Primitive, Schema, Shape, ShapeId};
-use hovercraft_core::service::{Form, Method};
+use hovercraft_core::service::{Form, Method, NESTING_MAX};
 use serde::Deserializer as _;
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
+
+use crate::json::ParseError;
 
 /// The methods of a service, in the order of its source code.
 #[derive(Debug, Default)]
@@ -39,7 +42,8 @@ struct Argument {
     names: Names,
     shape: ShapeId,
     is_required: bool,
-    is_option: bool,
+    /// How many `Option`s the type starts with, such as two for `Option<Option<u8>>`.
+    options: usize,
     is_string: bool,
 }
 
@@ -159,33 +163,34 @@ impl JsonMethod {
     /// [parsing](crate::any_app::Codec::parse) turns it into the oldest that is equivalent.
     #[inline]
     pub fn request(&self, arguments: &[u8]) -> Result<Vec<u8>, String> {
+        let arguments = text::decode(arguments).map_err(|error| self.invalid_arguments(error))?;
         let is_empty = arguments.trim_ascii().is_empty();
-        let arguments: &[u8] = if is_empty { b"{}" } else { arguments };
+        let arguments = if is_empty { "{}" } else { arguments };
 
         // Reading to the end ensures that the text can't reach outside the variant.
-        let mut parser = serde_json::Deserializer::from_slice(arguments);
+        let mut parser = serde_json::Deserializer::from_str(arguments);
         parser
             .deserialize_map(KnownNames(self))
             .and_then(|()| parser.end())
-            .map_err(|error| self.invalid_arguments(&error.to_string()))?;
+            .map_err(|error| self.invalid_arguments(error))?;
 
         let form = &self.declared.forms[self.declared.forms.len() - 1];
         let variant = form.variant.as_bytes();
         let parts: &[&[u8]] = if form.arguments.is_empty() {
             &[b"\"", variant, b"\""]
         } else {
-            &[b"{\"", variant, b"\":", arguments, b"}"]
+            &[b"{\"", variant, b"\":", arguments.as_bytes(), b"}"]
         };
         Ok(parts.concat())
     }
 
     /// Explains why the result of [`request`](Self::request) couldn't be decoded.
-    pub fn explain(&self, why: &str) -> String {
-        // The position refers to the whole request, which the user has never seen.
-        self.invalid_arguments(why.rsplit_once(" at line ").map_or(why, |(why, _)| why))
+    pub fn explain(&self, error: ParseError) -> String {
+        // The user has never seen the variant around the arguments.
+        self.invalid_arguments(error.within_variant())
     }
 
-    fn invalid_arguments(&self, why: &str) -> String {
+    fn invalid_arguments(&self, why: impl fmt::Display) -> String {
         format!("invalid arguments for `{}`: {why}", self.signature)
     }
 
@@ -214,7 +219,8 @@ impl JsonMethod {
             };
             // Passing a misspelled name on as part of a string would store the typo.
             let argument = self.argument(name).ok_or_else(|| {
-                self.invalid_arguments(&format!(
+                let word = escape(word);
+                self.invalid_arguments(format!(
                     "unknown argument `{name}`; if `{word}` is a value, put its argument's name \
                      and `=` before it"
                 ))
@@ -226,7 +232,8 @@ impl JsonMethod {
         let remaining = self.arguments.iter().filter(|it| !is_named(it.name));
         let remaining: Vec<_> = remaining.collect();
         if let Some(extra) = unnamed.get(remaining.len()) {
-            return Err(self.invalid_arguments(&format!("`{extra}` is one argument too many")));
+            let extra = escape(extra);
+            return Err(self.invalid_arguments(format!("`{extra}` is one argument too many")));
         }
         members.extend(remaining.into_iter().zip(unnamed));
 
@@ -234,7 +241,7 @@ impl JsonMethod {
         for (argument, word) in members {
             let name = argument.name;
             let value = argument.word_to_json(word).map_err(|error| {
-                self.invalid_arguments(&format!("`{name}` is not valid JSON: {error}"))
+                self.invalid_arguments(format!("`{name}` is not valid JSON: {error}"))
             })?;
             texts.push(format!("{}:{value}", Value::from(name)));
         }
@@ -251,13 +258,18 @@ impl JsonMethod {
 impl Argument {
     fn new(field: &Field, form: &Form, request: &Schema) -> Option<Self> {
         let mut declared = form.arguments.iter().copied();
-        let is_option = matches!(request.shape(field.shape), Shape::Option(_));
+        let contents = |id: &ShapeId| match request.shape(*id) {
+            Shape::Option(inner) => Some(*inner),
+            _ => None,
+        };
+        let nested = iter::successors(contents(&field.shape), contents);
+        let options = nested.take(NESTING_MAX).count();
         Some(Self {
             name: declared.find(|name| field.names.iter().any(|alias| alias == *name))?,
             names: field.names.clone(),
             shape: field.shape,
-            is_required: !field.has_default.unwrap_or(is_option),
-            is_option,
+            is_required: !field.has_default.unwrap_or(options > 0),
+            options,
             is_string: is_string(request, field.shape),
         })
     }
@@ -272,7 +284,8 @@ impl Argument {
     }
 
     fn word_to_json(&self, word: &str) -> Result<String, serde_json::Error> {
-        if !self.is_string || (self.is_option && word == "null") {
+        let none_at = |depth| format!("{}null{}", r#"{"Some":"#.repeat(depth), "}".repeat(depth));
+        if !self.is_string || (0..self.options).any(|depth| word == none_at(depth)) {
             match serde_json::from_str::<IgnoredAny>(word) {
                 Ok(_) => return Ok(word.to_owned()),
                 Err(error) if word.starts_with(['{', '[', '"']) => return Err(error),
@@ -297,6 +310,7 @@ impl<'de> Visitor<'de> for KnownNames<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
         while let Some((name, _)) = members.next_entry::<String, IgnoredAny>()? {
             if self.0.argument(&name).is_none() {
+                let name = escape(name);
                 return Err(de::Error::custom(format_args!("unknown argument `{name}`")));
             }
         }

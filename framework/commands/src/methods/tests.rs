@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::json::{from_text, to_json};
+use crate::json::{Aliases, Input, to_json};
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
 enum Request {
@@ -90,7 +90,12 @@ fn methods() -> JsonMethods {
 fn from_json(name: &str, arguments: &str) -> Result<Request, String> {
     let methods = methods();
     let method = methods.find(name).unwrap();
-    from_text(&method.request(arguments.as_bytes())?).map_err(|why| method.explain(&why))
+    let input = Input {
+        text: &method.request(arguments.as_bytes())?,
+        aliases: &Aliases::default(),
+        size_max: usize::MAX,
+    };
+    input.read().map_err(|error| method.explain(error))
 }
 
 fn from_words(line: &str) -> Result<Request, String> {
@@ -110,7 +115,7 @@ fn pay(to: &str, amount: u128) -> Request {
 
 #[test]
 fn a_call_may_omit_the_arguments_that_were_added() {
-    for empty in ["", " \n", "{}"] {
+    for empty in ["", " \n", "{}", "\u{feff}\r\n", "\u{feff}{}\r\n"] {
         assert_eq!(from_json("clear", empty), Ok(Request::ClearV2 { keep: 0 }));
     }
     assert_eq!(
@@ -149,6 +154,9 @@ fn invalid_arguments_are_explained_with_the_signature() {
     for (arguments, why) in [
         (r#"{"kepe": 1}"#, "unknown argument `kepe`"),
         ("[1]", "expected an object"),
+        ("{\0}\0", "UTF-16"),
+        (r#"{"a\nb": 1}"#, r"unknown argument `a\nb`"),
+        (r#"{"keep": "1"}"#, "`: keep: invalid type"),
         (r#"{"keep": 1}, "Pay": {}"#, "trailing characters"),
         (r#"{"keep": 1"#, "EOF"),
     ] {
@@ -194,6 +202,7 @@ fn words_are_strings_or_json_depending_on_the_type() {
         ("transfer amount=5 null".to_owned(), "null", 5),
         ("transfer ada 5 null".to_owned(), "ada", 5),
         ("transfer /a?b=c 5".to_owned(), "/a?b=c", 5),
+        ("transfer \t[\"a\"]\n 5".to_owned(), "\t[\"a\"]\n", 5),
     ] {
         assert_eq!(from_words(&line), Ok(pay(to, amount)), "{line}");
     }
@@ -218,6 +227,7 @@ fn wrong_words_are_refused() {
         ("transfer ada five", "invalid arguments for `transfer("),
         ("transfer to=a to=b 5", "duplicate field `to`"),
         ("transfer ada", "missing field `amount`"),
+        ("tag Buy 1 [1,256]", "`: parts[1]: invalid value"),
         ("tag Buy 1 [1,", "`parts` is not valid JSON"),
         // A word can't add a member to the object.
         ("clear 1,\"keep\":2", "expected u32"),

@@ -139,6 +139,21 @@ fn the_store_speaks_json_beside_its_own_encoding() {
         server.send("POST /call HTTP/1.1", "\x01\0\0\0\x01b"),
         (200, "\x01\x01\0\0\0\x01x".to_owned())
     );
+
+    // A stream is text, so it encodes the events of a binary watch.
+    let (_, mut binary) = server.begin("POST /events HTTP/1.1", "\x08\0\0\0\0");
+    assert_eq!(binary.next_text().0, "reply");
+    for (byte, hex) in [(13, "0d"), (10, "0a"), (255, "ff")] {
+        server.reply("", &json!({ "Set": { "key": "c", "value": [byte] } }));
+        let event = binary.next().2;
+        assert!(event["hex"].as_str().unwrap().ends_with(hex), "{event}");
+    }
+
+    let marked = "\u{feff}{\"Get\": {\"key\": \"b\"}}\r\n";
+    assert_eq!(
+        server.send("POST /call HTTP/1.1", marked),
+        (200, r#"{"Value":"x"}"#.to_owned())
+    );
     for (request, why) in [
         (
             json!({ "Cas": { "key": "a", "expected": "x", "new": "y" } }),

@@ -8,5 +8,5 @@ mod health;
 mod limits;
 mod memory;
 mod methods;
-mod server;
+pub(crate) mod server;
 mod sessions;

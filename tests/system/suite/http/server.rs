@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use system_tests::{HANG, Process, Up, program, until};
 
 /// A running `hovercraft http`. Dropping it kills the process.
-pub(super) struct Server {
+pub(crate) struct Server {
     pub(super) process: Process,
     pub(super) address: String,
 }
 
 /// A stream of server-sent events.
-pub(super) struct Stream(BufReader<TcpStream>);
+pub(crate) struct Stream(BufReader<TcpStream>);
 
 impl Server {
     pub(super) fn start(up: &Up, app: &str) -> Self {
@@ -49,7 +49,7 @@ impl Server {
     }
 
     /// Runs an `http` command, and waits until it listens.
-    pub(super) fn run(mut command: Command) -> Self {
+    pub(crate) fn run(mut command: Command) -> Self {
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -74,7 +74,7 @@ impl Server {
     }
 
     /// Sends a request and reads the response headers. Returns the status and the unread body.
-    pub(super) fn begin(&self, head: &str, body: &str) -> (u16, Stream) {
+    pub(crate) fn begin(&self, head: &str, body: &str) -> (u16, Stream) {
         let mut stream = self.connect();
         let length = body.len();
         let request = format!(
@@ -96,7 +96,7 @@ impl Server {
     }
 
     /// Sends a request, and returns the status and the body of the reply.
-    pub(super) fn send(&self, head: &str, body: &str) -> (u16, String) {
+    pub(crate) fn send(&self, head: &str, body: &str) -> (u16, String) {
         let (status, mut stream) = self.begin(head, body);
         let mut body = String::new();
         stream
@@ -162,19 +162,24 @@ impl Stream {
             0,
             "the connection is closed"
         );
-        line.trim_end().to_owned()
+        line.trim_end_matches(['\r', '\n']).to_owned()
     }
 
-    /// Returns the next event's name, id and data. Each event is its own HTTP chunk, so chunk
-    /// framing can be skipped like comments.
+    /// Returns the next event's name, id and data.
     pub(super) fn next(&mut self) -> (String, Option<u64>, Value) {
+        let (name, id, data) = self.next_text();
+        (name, id, parse(&data))
+    }
+
+    /// Each event is its own HTTP chunk, so chunk framing can be skipped like comments.
+    pub(crate) fn next_text(&mut self) -> (String, Option<u64>, String) {
         let mut name = String::new();
         let mut id = None;
         for _ in 0..100 {
             match self.line().split_once(": ") {
                 Some(("event", value)) => name = value.to_owned(),
                 Some(("id", value)) => id = value.parse().ok(),
-                Some(("data", value)) => return (name, id, parse(value)),
+                Some(("data", value)) => return (name, id, value.to_owned()),
                 _ => {}
             }
         }

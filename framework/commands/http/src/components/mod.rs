@@ -4,9 +4,11 @@
 //! no name they invent one, and the invented names can collide. We therefore give a name to every
 //! struct, map, enum and variant.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use hovercraft_commands::json::NON_FINITE;
 use hovercraft_commands::methods::JsonMethod;
+use hovercraft_core::service::NESTING_MAX;
 use hovercraft_core::service::schema::{Field, Primitive, Schema, Shape, ShapeId, Variant};
 use serde_json::{Map, Value, json};
 
@@ -31,6 +33,32 @@ impl<'a> Type<'a> {
 
     fn with_id(self, id: ShapeId) -> Self {
         Self { id, ..self }
+    }
+
+    fn without_newtypes(mut self) -> Self {
+        // The bound is for a type such as `struct Endless(Box<Endless>)`.
+        for _ in 0..NESTING_MAX {
+            if let Shape::Newtype(_, inner) = self.shape() {
+                self.id = *inner;
+            }
+        }
+        self
+    }
+
+    fn can_be_null(self) -> bool {
+        matches!(
+            self.without_newtypes().shape(),
+            Shape::Option(_) | Shape::Primitive(Primitive::Unit)
+        )
+    }
+
+    /// Whether every value can be the key of an object. Otherwise a map may be a list of pairs.
+    fn is_object_key(self) -> bool {
+        match self.without_newtypes().shape() {
+            Shape::Primitive(kind) => !matches!(kind, Primitive::Unit | Primitive::Bytes),
+            Shape::Enum(_, variants) => variants.iter().all(|variant| variant.shape.is_none()),
+            _ => false,
+        }
     }
 }
 
@@ -112,6 +140,8 @@ struct Writer<'a> {
     components: &'a mut Map<String, Value>,
     taken_names: BTreeSet<String>,
     named_types: Vec<NamedType<'a>>,
+    /// The actual names of the components that [`shared`](Self::shared) has defined.
+    shared_names: BTreeMap<&'static str, String>,
     is_request: bool,
     /// Whether a nested `Result` gets a name such as `BatchResult`, instead of `Result2`.
     names_results_by_use: bool,
@@ -130,17 +160,28 @@ impl<'a> Writer<'a> {
             components,
             taken_names,
             named_types: Vec::new(),
+            shared_names: BTreeMap::new(),
             is_request: false,
             names_results_by_use: false,
         }
     }
 
     fn define_root(&mut self, schema: &'a Schema, name: &str) {
-        let mut id = Schema::ROOT;
-        while let Shape::Newtype(_, inner) = schema.shape(id) {
-            id = *inner;
+        let id = Schema::ROOT;
+        self.define(Type { schema, id }.without_newtypes(), name);
+    }
+
+    /// Returns a reference to a component that is the same for all types, and defines it on first
+    /// use. `describe` gets that reference too.
+    fn shared(&mut self, wanted: &'static str, describe: fn(Value) -> Value) -> Value {
+        if let Some(name) = self.shared_names.get(wanted) {
+            return reference(name);
         }
-        self.define(Type { schema, id }, name);
+        let name = self.claim_unique_name(wanted);
+        let own = reference(&name);
+        self.components.insert(name.clone(), describe(own.clone()));
+        self.shared_names.insert(wanted, name);
+        own
     }
 
     /// Defines a `Problem` that also has the `error` of `method`, and returns a reference to it.
@@ -171,7 +212,7 @@ impl<'a> Writer<'a> {
                 &format!("{context_name}Result")
             }
             Shape::Struct(name, _) | Shape::Enum(name, _) => name,
-            Shape::Map(..) => &format!("{context_name}Map"),
+            Shape::Map(key, _) if ty.with_id(*key).is_object_key() => &format!("{context_name}Map"),
             // Generators can't handle a list that contains itself with no object in between.
             _ if enclosing.contains(&ty.id) => return json!({}),
             _ => return self.describe(ty, context_name, &[enclosing, &[ty.id]].concat()),
@@ -205,13 +246,28 @@ impl<'a> Writer<'a> {
         let mut nested = |id: &ShapeId| self.describe_nested(ty.with_id(*id), name, enclosing);
         match ty.shape() {
             Shape::Unknown => json!({}),
+            Shape::Primitive(kind @ (Primitive::F32 | Primitive::F64)) => {
+                let words = |_| json!({ "type": "string", "enum": NON_FINITE });
+                json!({ "anyOf": [describe_primitive(*kind), self.shared("NonFinite", words)] })
+            }
             Shape::Primitive(kind) => describe_primitive(*kind),
             Shape::Newtype(_, inner) => nested(inner),
+            Shape::Option(item) if ty.with_id(*item).can_be_null() => {
+                json!({ "anyOf": [nested(item), self.shared("SomeNull", describe_some_null)] })
+            }
             Shape::Option(item) => json!({ "anyOf": [nested(item), { "type": "null" }] }),
             Shape::Seq(item) => json!({ "type": "array", "items": nested(item) }),
-            Shape::Map(_, value) => {
-                let values = self.describe_nested(ty.with_id(*value), name, &[]);
-                json!({ "type": "object", "additionalProperties": values })
+            Shape::Map(key, value) if ty.with_id(*key).is_object_key() => {
+                describe_map(self.describe_nested(ty.with_id(*value), name, &[]))
+            }
+            Shape::Map(key, value) => {
+                let pair = [nested(key), nested(value)];
+                let object = self.claim_unique_name(&format!("{name}Map"));
+                self.components
+                    .insert(object.clone(), describe_map(pair[1].clone()));
+                let pair =
+                    json!({ "type": "array", "prefixItems": pair, "minItems": 2, "maxItems": 2 });
+                json!({ "anyOf": [reference(&object), { "type": "array", "items": pair }] })
             }
             Shape::Tuple(items) => {
                 let (key, described) = match &items[..] {
@@ -365,6 +421,20 @@ fn take_children(shape: &mut Shape) -> Vec<ShapeId> {
             .collect(),
     };
     children.into_iter().map(std::mem::take).collect()
+}
+
+fn describe_map(values: Value) -> Value {
+    json!({ "type": "object", "additionalProperties": values })
+}
+
+fn describe_some_null(own: Value) -> Value {
+    json!({
+        "description": "`Some` of a value that is written as null",
+        "type": "object",
+        "properties": { "Some": { "anyOf": [own, { "type": "null" }] } },
+        "required": ["Some"],
+        "additionalProperties": false,
+    })
 }
 
 fn describe_primitive(kind: Primitive) -> Value {

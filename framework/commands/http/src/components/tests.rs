@@ -8,10 +8,10 @@ use std::num::NonZeroU8;
 use std::time::Duration;
 use std::{env, fs};
 
+use hovercraft_commands::json::{Aliases, Input, to_json};
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::inspect::validate_request;
 
 #[derive(Serialize, Deserialize)]
 enum Shapes {
@@ -43,6 +43,8 @@ enum Shapes {
         sides: BTreeMap<u32, Side>,
         nested: BTreeMap<String, BTreeMap<String, Vec<Term>>>,
     },
+    Seats(BTreeMap<(u8, u8), u8>),
+    Ratio(f64),
     Pages(Vec<Page<String>>),
     Numbers(Page<u64>),
     Term(Term),
@@ -121,7 +123,12 @@ const SAMPLES: &str = r#""Show"
 {"Wide":[-170141183460469231731687303715884105728,340282366920938463463374607431768211455]}
 {"Small":{"byte":-1,"ratio":0.5,"letter":"ä","address":"::1","digest":[1,2],"raw":[255]}}
 {"Maybe":null}
+{"Maybe":{"Some":null}}
 {"Maybe":"Zero"}
+{"Seats":{}}
+{"Seats":[[[1,2],3]]}
+{"Ratio":"NaN"}
+{"Ratio":"-Infinity"}
 {"Maps":{"sides":{"1":"Buy"},"nested":{"a":{"b":["Zero",{"Number":1}]}}}}
 {"Pages":[{"items":["a"]}]}
 {"Numbers":{"items":[9007199254740993]}}
@@ -148,13 +155,14 @@ fn components() -> Map<String, Value> {
 
 #[test]
 fn the_samples_are_the_json_of_the_server() {
-    let schema = Schema::of_text::<Shapes>();
     for sample in SAMPLES.lines() {
-        validate_request(sample.as_bytes(), &schema, 100, str::to_owned).expect(sample);
-        assert_eq!(
-            serde_json::to_string(&serde_json::from_str::<Shapes>(sample).expect(sample)).unwrap(),
-            sample
-        );
+        let input = Input {
+            text: sample.as_bytes(),
+            aliases: &Aliases::default(),
+            size_max: 100,
+        };
+        let value: Shapes = input.read().expect(sample);
+        assert_eq!(to_json(&value).unwrap(), sample);
     }
 }
 

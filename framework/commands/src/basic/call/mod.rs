@@ -3,6 +3,7 @@ mod backup;
 use std::process::ExitCode;
 
 use bytes::Bytes;
+use hovercraft_config::text::escape;
 use hovercraft_core::service::check_key;
 
 use self::backup::{BackupArgs, VerifiedBackup};
@@ -12,6 +13,9 @@ use crate::catalog::catalog;
 use crate::command::ClientArgs;
 use crate::methods::{JsonMethod, Outcome};
 use crate::output::{Failure, read_stdin, say, say_value};
+
+/// The client refuses a request that is too large, and only the user pays for building it.
+const SIZE_MAX: usize = usize::MAX;
 
 /// Call a method of the service and print its result.
 ///
@@ -116,7 +120,7 @@ fn unknown_method(app: &AnyApp, name: &str) -> Failure {
     if methods.all().is_empty() {
         return no_methods(app);
     }
-    Failure::usage(format!("{} has no method `{name}`", app.name))
+    Failure::usage(format!("{} has no method `{}`", app.name, escape(name)))
         .todo(format!("Its methods are:\n{}", methods.listing()))
 }
 
@@ -136,7 +140,7 @@ impl<'a> Call<'a> {
             text.as_bytes().to_vec()
         };
         let codec = app.codec_for(&request);
-        let request = (codec.parse)(&request).map_err(|why| {
+        let request = codec.parse(&request, SIZE_MAX).map_err(|why| {
             if text.starts_with(char::is_alphabetic) && !methods.all().is_empty() {
                 unknown_method(app, text)
             } else {
@@ -159,7 +163,9 @@ impl<'a> Call<'a> {
         Ok(Self {
             codec,
             method: Some(method),
-            request: (codec.parse)(&text).map_err(|why| method.explain(&why))?,
+            request: codec
+                .parse(&text, SIZE_MAX)
+                .map_err(|why| method.explain(why))?,
         })
     }
 
@@ -174,11 +180,11 @@ impl<'a> Call<'a> {
     fn print_reply(&self, app: &AnyApp, reply: &Bytes) -> Result<(), Failure> {
         let undecodable = |why: String| {
             Failure::new(format!(
-                "this binary cannot decode the reply from {}: {why}",
-                app.name
+                "this binary cannot show the reply from {}: {}",
+                app.name,
+                escape(why)
             ))
             .means("The request was executed.")
-            .todo("Use a binary built with the service version shown by `hovercraft status`.")
         };
 
         let reply = (self.codec.show_reply)(reply).map_err(undecodable)?;
