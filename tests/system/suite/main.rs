@@ -52,6 +52,7 @@ mod text;
 mod timers;
 mod up;
 mod upgrades;
+mod values;
 mod watches;
 mod wire;
 #[cfg(target_os = "linux")]

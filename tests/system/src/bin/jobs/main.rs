@@ -17,6 +17,7 @@
 //! | `blobs` | 1 | a table of strings |
 //! | `shop`, `shop-2`, `shop-3` | 1 to 3 | a feed of orders |
 //! | `till` | 2 | uses `#[hovercraft::service]` |
+//! | `values` | 1 | stores values of many shapes |
 //! | `bank` | 1 | a parallel service with accounts |
 //! | `alarms` | 1 | slow timers that are due together |
 //! | `host` | 1 | nests the commands in its own clap parser |
@@ -29,6 +30,7 @@ mod hosts;
 mod rows;
 mod shop;
 mod till;
+mod values;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -347,6 +349,7 @@ fn main() -> ExitCode {
         "shop-2" => run::<shop::Shop<2>>(),
         "shop-3" => run::<shop::Shop<3>>(),
         "till" => run::<till::Till>(),
+        "values" => run::<values::Values>(),
         "alarms" => run::<alarms::Alarms>(),
         "bank" => run::<hovercraft::service::Parallel<bank::Accounts>>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
