@@ -3,7 +3,8 @@ use history::subject::Subject;
 use hovercraft_core::Service;
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{
-    Bytewise, ClientHello, Method, StateMachine, Valuewise, decode_message, encode, with_key,
+    Bytewise, ClientHello, Method, StateMachine, Valuewise, decode_message, encode_request,
+    with_key,
 };
 use serde::de::Error as _;
 
@@ -60,8 +61,8 @@ impl<S: Service> Runnable<Valuewise> for S {
     const MEDIA_TYPE: &'static str = "application/json";
 
     fn parse(input: Input<'_>) -> Result<Bytes, ParseError> {
-        let request = encode(&S::oldest_form(input.read()?));
-        // Decode the request as a node will. Defaults can make it deeper than its JSON.
+        let request = encode_request(&S::oldest_form(input.read()?)).map_err(ParseError::custom)?;
+        // Decode the request as a node will, because a type may refuse its own default.
         decode_message::<<S as Service>::Request>(&request).map_err(ParseError::custom)?;
         Ok(request)
     }

@@ -21,6 +21,7 @@ impl From<NotUtf8> for io::Error {
 /// # Errors
 ///
 /// Fails unless `bytes` are UTF-8 without NUL. ASCII saved as UTF-16 would otherwise pass.
+#[inline]
 pub fn decode(bytes: &[u8]) -> Result<&str, NotUtf8> {
     match str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => Ok(text.trim_start_matches('\u{feff}')),

@@ -4,10 +4,10 @@
 //! that name as an alias, so that a value reads back and OpenAPI describes what callers receive.
 
 use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use hovercraft_core::service::schema::{Names, Schema, Shape};
+use hovercraft_core::service::schema::{Names, Schema, Shape, samples_of};
 use hovercraft_core::service::{Message, decode, encode};
-use serde::{Deserialize, Serialize, Serializer};
 
 use super::read::Reader;
 use super::write::to_indexed_json;
@@ -63,7 +63,14 @@ impl NameLookup for Aliases {
 pub fn schema_of<T: Message>() -> Schema {
     let schema = Schema::of_text::<T>();
     let learner = Learner(RefCell::new(schema.clone().into()));
-    for sample in indexed_samples::<T>() {
+    let samples = samples_of::<T>().into_iter();
+    // A type may panic on a generated value, which startup reports.
+    let write = |value: T| {
+        catch_unwind(AssertUnwindSafe(|| to_indexed_json(&value)))
+            .ok()?
+            .ok()
+    };
+    for sample in samples.filter_map(|(value, _)| write(value)) {
         // Only the names matter, and the type may well refuse a generated value.
         _ = T::deserialize(&mut Reader::new(&sample, &learner, usize::MAX));
     }
@@ -102,28 +109,6 @@ impl NameLookup for Learner {
     fn field_count(&self, accepted: Accepted) -> usize {
         accepted.len()
     }
-}
-
-/// Returns values that together have every field and variant of `T`. [`Schema::of`] generates
-/// them, and serializes each to check that it can be decoded again.
-fn indexed_samples<T: Message>() -> Vec<String> {
-    thread_local!(static SAMPLES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) });
-
-    #[derive(Deserialize)]
-    #[serde(transparent)]
-    struct Recorded<T>(T);
-
-    impl<T: Serialize> Serialize for Recorded<T> {
-        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-            let sample = to_indexed_json(&self.0);
-            SAMPLES.with_borrow_mut(|samples| samples.extend(sample));
-            self.0.serialize(serializer)
-        }
-    }
-
-    // If the type is refused, connecting to the cluster reports that.
-    _ = Schema::of::<Recorded<T>>();
-    SAMPLES.take()
 }
 
 fn find(accepted: Accepted, name: &str) -> Option<&'static str> {

@@ -7,14 +7,14 @@ mod service;
 
 use std::process::Command;
 
-use hovercraft::client::ClientOptions;
+use hovercraft::client::{CallErrorKind, ClientOptions};
 use hovercraft::service::NESTING_MAX;
-use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use serde_json::Value;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
 use system_tests::{HANG, finish};
 
-use self::service::{Sample, ValuesClient};
+use self::service::{Lossy, Sample, ValuesClient, is_left_out};
 use crate::archive::site::{Build, Site};
 use crate::http::server::Server;
 
@@ -93,6 +93,40 @@ fn post(server: &Server, method: &str, body: &str) -> String {
     reply
 }
 
+/// Each way in either carries the value, or refuses it and names its part.
+fn send_lossy(cluster: &mut Cluster, server: &Server, port: u16) {
+    let named = json!({"Named": {"port": port, "weight": 1}});
+    for (lossy, json, name) in [
+        (
+            Lossy::Named { port, weight: 1 },
+            named,
+            "`Lossy::Named::port`",
+        ),
+        (
+            Lossy::Unnamed(port, 1),
+            json!({"Unnamed": [port, 1]}),
+            "`Lossy::Unnamed`",
+        ),
+    ] {
+        let typed = cluster.client.echo(lossy.clone());
+        let call = finish(cluster.command(&["call", "echo", &json.to_string()]), b"");
+        let body = json!({"lossy": json}).to_string();
+        let (status, reply) = server.send("POST /call/echo HTTP/1.1", &body);
+
+        if is_left_out(&port) {
+            let error = typed.unwrap_err();
+            assert_eq!((error.kind(), status), (CallErrorKind::InvalidRequest, 400));
+            for why in [error.reason(), call.bad(2), &reply] {
+                assert!(why.contains(name), "{why}");
+            }
+        } else {
+            assert_eq!(typed.unwrap(), lossy);
+            assert_eq!(call.json(), json);
+            assert_eq!(serde_json::from_str::<Value>(&reply).unwrap(), json);
+        }
+    }
+}
+
 #[test]
 fn a_value_comes_back_unchanged_through_every_door() {
     let rng = &mut SmallRng::seed_from_u64(SEED);
@@ -108,6 +142,11 @@ fn a_value_comes_back_unchanged_through_every_door() {
     let server = Server::run(cluster.command(&["http", "--listen=127.0.0.1:0", "--timeout=60"]));
     let (_, api) = server.send("GET /openapi.json HTTP/1.1", "");
     let api: Value = serde_json::from_str(&api).unwrap();
+
+    let port = rng.random_range(1000..u16::MAX);
+    for port in [port, port + 1] {
+        send_lossy(&mut cluster, &server, port);
+    }
 
     // Every way out must give the same JSON, and every way in must turn that into the same value.
     let mut stored = Vec::new();

@@ -12,7 +12,7 @@ use serde::de::{DeserializeSeed, Deserializer, EnumAccess, SeqAccess, VariantAcc
 use serde::{Deserialize, Serialize};
 
 use crate::panics::catch;
-use crate::service::schema::{Known, Schema, edge_samples, generate};
+use crate::service::schema::{Known, Schema, generate, samples_of};
 use crate::service::{Encoding, Message, Rules, type_name};
 
 pub(super) const KEY_TYPE_ADVICE: &str = "Build the key from numbers, strings, bytes, UUIDs and \
@@ -95,7 +95,7 @@ fn find_loss<K: Message + Ord>(key: &K) -> Option<String> {
 /// The caller prefixes both texts with the table's name.
 pub(super) fn check_key_type<K: Message + Ord>(schema: &Schema) -> Result<Option<String>, String> {
     check_order::<K>(schema)?;
-    Ok(edge_samples::<K>().iter().find_map(|(key, place)| {
+    Ok(samples_of::<K>().iter().find_map(|(key, place)| {
         // The type itself may refuse to write a generated value.
         memcomparable::to_vec(key).ok()?;
         Some(format!(

@@ -38,11 +38,30 @@ impl Values {
         self.fields.get(&id).cloned().unwrap_or_default()
     }
 
+    pub fn echo(&self, lossy: Lossy) -> Lossy {
+        lossy
+    }
+
     pub fn announce(&mut self, id: u32, context: &mut Context<'_, Vec<Sample>>) {
         if let Some(client) = context.client() {
             context.send(client, &self.row(id));
         }
     }
+}
+
+/// Only some of its values survive their encoding, and startup generates none of the others.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) enum Lossy {
+    Named {
+        #[serde(skip_serializing_if = "is_left_out")]
+        port: u16,
+        weight: u8,
+    },
+    Unnamed(#[serde(skip_serializing_if = "is_left_out")] u16, u8),
+}
+
+pub(super) const fn is_left_out(port: &u16) -> bool {
+    *port % 2 == 1 && *port > 400
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -64,9 +64,15 @@ pub(super) fn trace_binary<T: Message>(check_tables: bool) -> Result<Traced, Str
     })
 }
 
-/// Generates the values of `T` that an encoding is most likely to confuse with others.
-pub(crate) fn edge_samples<T: Message>() -> Vec<(T, String)> {
-    let styles = [Style::Empty, Style::NegativeZero, Style::Omitted];
+/// Generates values that together have every field and variant of `T`, including those that an
+/// encoding is most likely to confuse with others. Each comes with the name of the part it is for.
+pub fn samples_of<T: Message>() -> Vec<(T, String)> {
+    let styles = [
+        Style::Empty,
+        Style::Plain,
+        Style::NegativeZero,
+        Style::Omitted,
+    ];
     round_trip::samples(&mut explore::<T>(false), &styles).collect()
 }
 
