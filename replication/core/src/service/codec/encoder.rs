@@ -176,6 +176,16 @@ impl<'a, 's> Encoder<'a, 's> {
         written.map_err(ser::Error::custom)
     }
 
+    /// Postcard's own function goes through a buffer and `memcpy`, which takes twice as long.
+    #[inline]
+    fn write_unsigned(&mut self, mut number: u64) {
+        while number >= 0x80 {
+            self.output.bytes.push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        self.output.bytes.push(number as u8);
+    }
+
     #[inline]
     fn shape_of(&self, id: Option<ShapeId>) -> &'s Shape {
         let shapes = self.output.encoding.shapes;
@@ -207,7 +217,7 @@ impl<'a, 's> Encoder<'a, 's> {
             return Err(Fault::UnknownLength.into());
         };
         self.output.item_count = self.output.item_count.saturating_add(len);
-        self.write(len)?;
+        self.write_unsigned(len as u64);
         self.descend()
     }
 
@@ -222,7 +232,7 @@ impl<'a, 's> Encoder<'a, 's> {
             },
             _ => None,
         };
-        self.write(index)?;
+        self.write_unsigned(index.into());
         self.shape = self.shape_of(contents);
         self.descend()
     }
@@ -362,11 +372,26 @@ impl<'a, 's> Serializer for Encoder<'a, 's> {
     write_primitives! {
         serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
         serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64)
-        serialize_i128(i128) serialize_u8(u8) serialize_u16(u16) serialize_u32(u32)
-        serialize_u64(u64) serialize_u128(u128) serialize_unit_struct(&'static str)
+        serialize_i128(i128) serialize_u8(u8) serialize_u128(u128) serialize_unit_struct(&'static str)
     }
 
     write_floats!(serialize_f32(f32) serialize_f64(f64));
+
+    #[inline]
+    fn serialize_u16(self, value: u16) -> Encoded {
+        self.serialize_u64(value.into())
+    }
+
+    #[inline]
+    fn serialize_u32(self, value: u32) -> Encoded {
+        self.serialize_u64(value.into())
+    }
+
+    #[inline]
+    fn serialize_u64(mut self, value: u64) -> Encoded {
+        self.write_unsigned(value);
+        Ok(())
+    }
 
     #[inline]
     fn is_human_readable(&self) -> bool {

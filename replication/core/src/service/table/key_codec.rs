@@ -34,17 +34,38 @@ pub(super) fn with_encoded_key<K: Serialize + ?Sized, R>(
 
     let mut buffer = BUFFER.take();
     buffer.clear();
-    // It writes byte by byte, which is twice as fast if it owns the buffer.
-    let mut serializer = memcomparable::Serializer::new(buffer);
-    key.serialize(&mut serializer)
-        .unwrap_or_else(|error| panic!("a key of a table cannot be encoded: {error}"));
-    let mut buffer = serializer.into_inner();
+    match castaway::cast!(key, &str)
+        .or_else(|key| castaway::cast!(key, &String).map(String::as_str))
+    {
+        Ok(text) => append_text(&mut buffer, text.as_bytes()),
+        Err(key) => key
+            .serialize(&mut memcomparable::Serializer::new(&mut buffer))
+            .unwrap_or_else(|error| panic!("a key of a table cannot be encoded: {error}")),
+    }
     let result = f(&mut buffer);
 
     if buffer.capacity() <= REUSED_CAPACITY_MAX {
         BUFFER.set(buffer);
     }
     result
+}
+
+/// Writes what `memcomparable` does byte by byte, which is a tenth of the cost of a small write.
+///
+/// Each group of eight bytes is followed by its length if it is the last, and otherwise by 9.
+fn append_text(buffer: &mut Vec<u8>, mut text: &[u8]) {
+    buffer.push(u8::from(!text.is_empty()));
+    while let Some((group, rest @ [_, ..])) = text.split_first_chunk::<8>() {
+        buffer.extend_from_slice(group);
+        buffer.push(9);
+        text = rest;
+    }
+    if !text.is_empty() {
+        let mut last = [0; 9];
+        last[..text.len()].copy_from_slice(text);
+        last[8] = text.len() as u8;
+        buffer.extend_from_slice(&last);
+    }
 }
 
 pub(super) fn decode_key<K: Message>(bytes: &[u8]) -> K {

@@ -272,6 +272,19 @@ fn keys_keep_their_stored_form() {
 }
 
 #[test]
+fn a_string_is_stored_alike_on_its_own_and_in_a_tuple() {
+    use crate::service::table::key_codec::encode_key;
+    for len in 0..26 {
+        let text = "é\0bcdefghijklmnopqrstuvwxyz"
+            .chars()
+            .take(len)
+            .collect::<String>();
+        assert_eq!(encode_key(&text), encode_key(&(&text,)));
+        assert_eq!(encode_key(text.as_str()), encode_key(&(&text,)));
+    }
+}
+
+#[test]
 fn a_page_continues_behind_a_key_within_a_prefix_of_any_length() {
     let keys = || (0..27_u8).map(|number| (number / 9, number / 3 % 3, number % 3));
     let table = Table::from_iter(keys().map(|key| (key, ())));

@@ -76,7 +76,7 @@ fn a_long_chain_does_not_overflow_the_stack() {
 
 type Mixed = (
     (bool, char, i8, i16, i32, i64, i128, u16, u64, u128),
-    (f32, f64, String, Option<Vec<u8>>, Box<[u8]>, [u8; 3]),
+    (u32, f32, f64, String, Option<Vec<u8>>, Box<[u8]>, [u8; 3]),
     (VecDeque<u8>, Vec<Vec<u8>>, BTreeMap<u8, Vec<u8>>, Vec<i8>),
 );
 
