@@ -73,8 +73,11 @@ fn an_unreadable_state_is_never_saved_and_a_fixed_build_rebuilds_it_from_the_log
 
     let scratch = Scratch::new();
     let backup = ["backup", &scratch.path("backup")];
-    let failed = nodes.cluster(&[&backup[..], &["--timeout", "3"]].concat());
-    assert_ne!(failed.code, Some(0), "{failed:?}");
+    let failed = nodes.cluster(&backup);
+    assert!(
+        failed.bad(1).contains("cannot write its state"),
+        "{failed:?}"
+    );
     until("a node names the field", || {
         (1..=3).any(|id| nodes.log(id).contains(FIELD))
     });

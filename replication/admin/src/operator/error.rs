@@ -250,6 +250,12 @@ pub enum BackupError {
          --timeout SECONDS"
     )]
     NotTaken(Address),
+    /// The service failed to write its state, which waiting won't change.
+    #[error(
+        "the service on the node at {0} cannot write its state; that node's log names the value, \
+         and how to fix it"
+    )]
+    Unwritable(Address),
     /// The copy timed out at this percentage.
     #[error("only {0}% of the backup was copied in time; wait longer with --timeout SECONDS")]
     Incomplete(u64),

@@ -1886,6 +1886,13 @@ impl Operator<dyn Transport + '_> {
         min_index: LogIndex,
         deadline: Instant,
     ) -> Result<SnapshotInfo, BackupError> {
+        let failures = |status: &StatusReport| {
+            let mut counters = status.counters.iter();
+            let failed = counters.find(|counter| counter.name == "node.snapshots_failed");
+            failed.map_or(0, |counter| counter.value)
+        };
+        let mut failures_before = None;
+
         let mut last_requested_at: Option<Instant> = None;
         loop {
             let available = self.list_snapshots(address).await?;
@@ -1898,6 +1905,10 @@ impl Operator<dyn Transport + '_> {
             // Keep asking, because a node that restarts forgets the command.
             if last_requested_at.is_none_or(|at| self.now().since(at) >= SOURCE_TIMEOUT) {
                 let status = self.status(address, SOURCE_TIMEOUT).await?;
+                // The first failure may be that of a snapshot which was already under way.
+                if failures(&status) > *failures_before.get_or_insert(failures(&status)) + 1 {
+                    return Err(BackupError::Unwritable(address));
+                }
                 if status.applied >= min_index || status.halted.is_some() {
                     self.command_to(address, &AdminCommand::Snapshot(min_index), SOURCE_TIMEOUT)
                         .await?;

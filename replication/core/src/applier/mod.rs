@@ -40,6 +40,7 @@ use bytes::Bytes;
 use r2p2::wire::{ClientKey, ReplyStatus, Session};
 use r2p2::{Address, Handle};
 
+use crate::Format;
 pub use crate::applier::digests::StateDigest;
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
@@ -51,7 +52,8 @@ use crate::reasons::SKIPPED;
 pub use crate::restore::RestoreError;
 use crate::service::table::{Meter, scope};
 use crate::service::{
-    Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers, ViewOffer, time_use,
+    Caller, Descriptor, Machine, QueryContext, Reply, Rules, SnapshotView, Timers, ViewOffer,
+    time_use,
 };
 use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
@@ -1521,6 +1523,11 @@ impl Applier {
             "cannot snapshot with scheduled work pending or in the middle of a bundle"
         );
 
+        // Without a disk, only a snapshot can bring the state to a restarted node. A build with a
+        // flaw must then write whatever still decodes, or its cluster could never replace it.
+        let is_lenient =
+            self.store().is_none() && self.settings().service.format() == Format::FIRST;
+        let _rules = is_lenient.then(|| Rules::enter(Format::FIRST));
         self.replicated.freeze(StoreVersion {
             growth: self.table_growth,
             generation: self.store().map_or(0, |store| store.generation()),

@@ -29,13 +29,11 @@ impl StateView {
         older: Option<&Arc<OlderVersion>>,
         keys: &IdempotencyKeys,
     ) -> Self {
-        // A format 1 hash of the state must not depend on our checks.
-        let is_guarded = !Rules::are_of_format_1();
         Self {
             // The service's tables come first, so that they keep their numbers when the keys gain
             // or lose one, and a checkpoint needn't rewrite the fields around them.
-            state: encode_state(service, older, is_guarded),
-            check: is_guarded.then(|| decoding_check::<S>(older.cloned())),
+            state: encode_state(service, older),
+            check: decoding_check::<S>(older.cloned()),
             keys: keys.freeze(),
         }
     }
@@ -44,16 +42,13 @@ impl StateView {
 fn encode_state<S: Service>(
     service: &S,
     older: Option<&Arc<OlderVersion>>,
-    is_guarded: bool,
 ) -> Result<Vec<u8>, String> {
-    // Our schema doesn't describe an older layout. And a flawed build must write whatever it can
-    // read again, as the previous release did, or an in-memory cluster could never replace it.
-    let traced = Schemas::traced::<S>().ok();
-    let traced = traced.filter(|traced| older.is_none() && traced.flaw.is_none());
-    let encoding = if is_guarded {
-        Encoding::guarded(traced.as_ref().map(|traced| traced.schemas.state()))
-    } else {
+    // Our schema doesn't describe an older layout.
+    let schemas = Schemas::of::<S>().ok().filter(|_| older.is_none());
+    let encoding = if Rules::are_of_format_1() {
         Encoding::VERBATIM
+    } else {
+        Encoding::guarded(schemas.as_deref().map(Schemas::state))
     };
 
     let encoded = match older {
@@ -70,11 +65,11 @@ fn encode_state<S: Service>(
 }
 
 /// Does exactly what a restore would, because a type may validate its fields against its tables.
-fn decoding_check<S: Service>(older: Option<Arc<OlderVersion>>) -> Check {
-    let tables = scope::copy_collected();
-    Box::new(move |state| {
+fn decoding_check<S: Service>(older: Option<Arc<OlderVersion>>) -> Option<Check> {
+    let tables = scope::tables_to_provide()?;
+    Some(Box::new(move |state| {
         scope::provide(tables, || decode_state::<S>(state, older.as_ref())).map(drop)
-    })
+    }))
 }
 
 pub(super) fn decode_state<S: Service>(

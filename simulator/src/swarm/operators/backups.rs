@@ -115,6 +115,7 @@ pub fn is_explained_by_faults(error: &BackupError) -> bool {
         BackupError::NoLeader(_)
             | BackupError::NoSuchNode
             | BackupError::NotTaken(_)
+            | BackupError::Unwritable(_)
             | BackupError::Operator(
                 OperatorError::NoReply { .. }
                     | OperatorError::Waiting(_)

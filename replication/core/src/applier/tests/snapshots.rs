@@ -61,8 +61,8 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     );
 
     // The layout is the same, but a later format is active.
-    let has = crate::Format::NEWEST;
-    let needed = crate::Format::NEWEST.next();
+    let has = Format::NEWEST;
+    let needed = Format::NEWEST.next();
     let mut newer = Group::with(|config| {
         config.settings.service = config
             .settings

@@ -500,7 +500,7 @@ fn decode_older_row<V: Message>(bytes: &[u8], mapping: &Mapping) -> V {
 #[cold]
 fn panic_undecodable<V>(why: &dyn std::fmt::Display) -> ! {
     panic!(
-        "a stored `{}` of a table cannot be decoded: {why}",
+        "a stored `{}` of a table cannot be decoded: {why}. `put` can replace it",
         crate::service::type_name::<V>()
     )
 }

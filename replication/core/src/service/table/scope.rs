@@ -88,11 +88,13 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R
     deserialize()
 }
 
-/// Returns constant-time copies of the tables that [`collect`] has found so far, if it is running.
-pub(crate) fn copy_collected() -> Vec<ByteTable> {
+/// Returns constant-time copies of the tables with which to decode what was just serialized, or
+/// `None` during [`inspect`], whose output can't be decoded.
+pub(crate) fn tables_to_provide() -> Option<Vec<ByteTable>> {
     SCOPE.with_borrow(|scope| match scope {
-        Scope::Collecting(tables) => tables.iter().map(ByteTable::share).collect(),
-        _ => Vec::new(),
+        Scope::Collecting(tables) => Some(tables.iter().map(ByteTable::share).collect()),
+        Scope::Inspecting(_) => None,
+        Scope::None | Scope::Providing(_) => Some(Vec::new()),
     })
 }
 

@@ -7,14 +7,16 @@ use std::net::{Ipv6Addr, SocketAddrV6};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::Format;
+use crate::applier::{Applier, ApplierConfig};
 use crate::panics::catch;
+use crate::service::SnapshotView;
 use crate::service::audit::{Mistake, audited};
 use crate::service::table::{Table, scope};
 use crate::service::{
     Class, ClientId, Context, Effects, Incompatibility, IntoStateMachine, Machine, Message,
     QueryContext, Reply, Rules, Service, StateMachine, Typed, Versions, encode, encode_request,
 };
+use crate::{Format, NodeId};
 
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "State: Message")]
@@ -195,14 +197,24 @@ fn a_flawed_build_runs_only_in_format_1_and_offers_nothing_newer() {
     let own = flawed.own();
     assert_eq!(own.format(), Format::FIRST);
     assert_eq!(flawed.check(own), Ok(()));
-    // Its snapshots still have to decode, and that is all.
-    assert_eq!(snapshot(Some(Status::Paid)), Ok(()));
-    assert!(snapshot(Some(Status::Refunded)).is_err());
     assert!(flawed.warnings()[0].contains("`Status::Paid`"));
     assert!(matches!(
         flawed.check(&own.with_format(Format::SECOND)),
         Err(Incompatibility::Flawed(why)) if why.contains("`Status::Paid`")
     ));
+}
+
+#[test]
+fn the_snapshot_of_a_node_without_a_disk_only_has_to_decode_in_format_1() {
+    let write = |status: Status, format| {
+        let machine = Holder::<_>(status, PhantomData).into_state_machine();
+        let mut config = ApplierConfig::new(NodeId(1));
+        config.settings.service = config.settings.service.with_format(format).into();
+        Box::new(Applier::new(machine, config).freeze()).write(&mut Vec::new())
+    };
+    assert!(write(Status::Paid, Format::FIRST).is_ok());
+    assert!(write(Status::Refunded, Format::FIRST).is_err());
+    assert!(write(Status::Paid, Format::SECOND).is_err());
 }
 
 #[test]
