@@ -43,8 +43,9 @@ fn assert_refused(nodes: &mut Nodes, id: u16) {
 
 #[test]
 fn a_flawed_build_neither_founds_nor_joins_a_cluster_nor_passes_the_check() {
-    let mut nodes = durable_nodes();
+    let mut nodes = durable_nodes().without_init();
     start_all(&mut nodes, "flawed");
+    assert_ne!(nodes.init(&["--timeout", "3"]).code, Some(0));
     for id in 1..=3 {
         assert_refused(&mut nodes, id);
     }

@@ -167,6 +167,9 @@ impl OperatorError {
 /// `cluster init` failed. Only [`Incomplete`](Self::Incomplete) may leave a cluster behind.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
+    /// One of the types in this node's build doesn't survive its encoding.
+    #[error("the build on {0} cannot create a cluster: {1}")]
+    Flawed(NodeId, String),
     /// A node has data, so the cluster already exists.
     #[error(
         "{0} has data, so this cluster already exists and nothing was changed. A node without \

@@ -1440,8 +1440,18 @@ impl Operator<dyn Transport + '_> {
             // were empty at the same time: between two queries, a node could receive the data from
             // a peer that then loses it.
             let mut previous = None;
+            let mut flaw = None;
             let boot_ids = loop {
                 match self.collect_boot_ids(nodes, without).await {
+                    // Such nodes are about to exit. Wait for that, so that the caller can replace
+                    // them, and keep the reason.
+                    Err(error @ InitError::Flawed(..)) if self.now() < deadline => {
+                        flaw = Some(error);
+                        self.pause().await?
+                    }
+                    Err(silent @ InitError::Silent(_)) if flaw.is_some() => {
+                        return Err(flaw.unwrap_or(silent));
+                    }
                     Ok(current) if previous.as_ref() == Some(&current) => break current,
                     Ok(_) if self.now() >= deadline + SETTLE_TIME => {
                         return Err(InitError::Mismatch("the nodes keep restarting".to_owned()));
@@ -1517,6 +1527,9 @@ impl Operator<dyn Transport + '_> {
                 }
 
                 boot_id = status.boot_id.ok_or(InitError::HasData(node))?;
+                if let Some(why) = status.build_flaw.filter(|_| !status.has_heard_data) {
+                    return Err(InitError::Flawed(node, why));
+                }
                 if status.hears_data {
                     node_hearing_data.get_or_insert(node);
                 }

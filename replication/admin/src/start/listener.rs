@@ -227,6 +227,7 @@ impl<'a> Listener<'a> {
             ..
         } = *self.config;
         let service = self.config.versions.own();
+        let flaw = self.config.versions.check_flawless().err();
 
         StatusReport {
             node: node.0.into(),
@@ -240,6 +241,7 @@ impl<'a> Listener<'a> {
             service: service.name().to_owned(),
             build_version: service.version(),
             build_fingerprint: service.fingerprint(),
+            build_flaw: flaw.map(|flaw| flaw.to_string()),
             build_format: service.format().number().into(),
             ..self.config.status.clone()
         }

@@ -45,7 +45,9 @@ impl InitError {
                 InitErrorKind::AlreadyInitialized
             }
             operator::InitError::Silent(_) => InitErrorKind::Unreachable,
-            operator::InitError::Mismatch(_) => InitErrorKind::Mismatch,
+            operator::InitError::Mismatch(_) | operator::InitError::Flawed(..) => {
+                InitErrorKind::Mismatch
+            }
             operator::InitError::Operator(_) => InitErrorKind::Failed,
             operator::InitError::Incomplete(_) => InitErrorKind::Incomplete,
         }

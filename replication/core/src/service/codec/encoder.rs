@@ -585,12 +585,15 @@ struct Fields<'a, 's> {
     suspect_counts: Option<[usize; 2]>,
 }
 
-/// `written` has the field's name and a function that encodes it, or is `None` after the last one.
+/// A field's name, and a function that encodes it.
+type Written<'a> = (&'a str, &'a dyn Fn() -> Encoded<Vec<u8>>);
+
+/// `written` is `None` after the last field.
 #[cold]
 fn compare_field(
     owner: Owner,
     counts @ [written_count, read_count]: [usize; 2],
-    written: Option<(&str, &dyn Fn() -> Encoded<Vec<u8>>)>,
+    written: Option<Written<'_>>,
     read: Option<&Field>,
     misnamed: Option<&Misnamed>,
 ) -> Encoded {
