@@ -27,7 +27,7 @@ jobs:
     # The scripts assume Debian packages. Tests need permission to create namespaces and mounts, and
     # `.ci/full xdp` also needs to load XDP programs.
     container: &debian
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
@@ -40,7 +40,7 @@ jobs:
     # The hosts in tests/deploy need cgroups with controllers. A container's own root cgroup has
     # processes, so it can't pass controllers on, and those tests would be skipped.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
     steps:
       - uses: actions/checkout@v5
@@ -66,7 +66,7 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 90
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v5
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal

@@ -35,7 +35,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     # A binary built on the runner itself could need a newer glibc than Debian 12 has.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - *checkout
       - run: cargo install --locked cargo-deb@3.8.0

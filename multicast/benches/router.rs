@@ -28,7 +28,7 @@ use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, Feedback, Header, MessageType, Packet, Policy};
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const WORKERS: usize = 4;
 const MEAN_NS: f64 = 50_000.0;

@@ -162,8 +162,8 @@ impl StateMachine for Registers {
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        let entries = snapshot.chunks_exact(16);
-        if !entries.remainder().is_empty() {
+        let (entries, rest) = snapshot.as_chunks::<16>();
+        if !rest.is_empty() {
             return Err(format!(
                 "malformed snapshot: {} bytes are not a multiple of 16",
                 snapshot.len()

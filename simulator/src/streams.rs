@@ -24,7 +24,7 @@ pub fn scramble(mut z: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
 
     use super::*;
 

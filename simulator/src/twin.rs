@@ -10,7 +10,7 @@ use hovercraft_core::applier::{
 };
 use hovercraft_core::service::Machine;
 use r2p2::Address;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::bundles;

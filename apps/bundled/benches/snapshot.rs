@@ -26,7 +26,7 @@ use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
 use hovercraft_kv::{Kv, Request};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Size of each value, in bytes.
 const VALUE_LEN: usize = 1000;

@@ -10,7 +10,7 @@ use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotInfo, SnapshotStore
 use prerequisites::{is_full_sweep, sample};
 use r2p2::client::Outcome;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 use simulator::world::{ClockConfig, Restoration};
 use simulator::{Latency, Party, World, WorldConfig};

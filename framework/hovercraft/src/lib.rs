@@ -147,9 +147,14 @@ pub mod workload;
 /// The version of `clap` that [`Command`] and [`Program::command`] use.
 #[cfg(feature = "program")]
 pub use clap;
-/// The version of `rand` that [`App::requests`] uses.
-#[cfg(feature = "program")]
-pub use rand;
+
+/// The version of `rand` that request generators use.
+#[cfg(any(feature = "program", feature = "simulator"))]
+pub mod rand {
+    /// The trait that has `random`, `random_range` and `random_bool`.
+    pub use ::rand::RngExt as Rng;
+    pub use ::rand::*;
+}
 
 #[cfg(feature = "program")]
 pub use self::{

@@ -64,11 +64,11 @@
 //! assert_eq!(Sum::step(&1, &2, Some(&4)), None);
 //! ```
 
+/// The version of `rand` that [`Check::requests`] uses.
+pub use crate::rand;
 #[doc(inline)]
 pub use history::linearizability::{Leaves, Model};
 #[doc(inline)]
 pub use simulator::check::{Check, SimulatedClient, Simulation, Subject, check};
-/// The version of `rand` that [`Check::requests`] uses.
-pub use simulator::rand;
 #[doc(inline)]
 pub use simulator::shell::Failure;

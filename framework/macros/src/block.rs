@@ -76,15 +76,17 @@ impl Block {
         match item {
             ImplItem::Const(mut version) if version.ident == "VERSION" => {
                 version.vis = Visibility::Inherited;
-                self.trait_items.push(version.into());
+                self.trait_items.push(ImplItem::Const(version));
             }
-            ImplItem::Type(event) if event.ident == "Event" => self.trait_items.push(event.into()),
+            ImplItem::Type(event) if event.ident == "Event" => {
+                self.trait_items.push(ImplItem::Type(event))
+            }
             ImplItem::Fn(callback) if is_callback(&callback) => {
                 return self.add_callback(callback);
             }
             ImplItem::Fn(mut function) => {
                 let result = self.add_function(&mut function);
-                self.inherent.items.push(function.into());
+                self.inherent.items.push(ImplItem::Fn(function));
                 return result;
             }
             other => self.inherent.items.push(other),
@@ -102,7 +104,7 @@ impl Block {
             );
             return Err(Error::new_spanned(name, message));
         }
-        self.trait_items.push(callback.into());
+        self.trait_items.push(ImplItem::Fn(callback));
         Ok(())
     }
 

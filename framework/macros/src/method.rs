@@ -9,7 +9,8 @@ use syn::punctuated::Punctuated;
 use syn::spanned::Spanned as _;
 use syn::{
     AttrStyle, Attribute, Error, FnArg, GenericParam, Ident, ImplItemFn, LitInt, Pat, PatType,
-    Result, ReturnType, Signature, Token, Type, parse_quote, parse_quote_spanned,
+    Receiver, ReceiverKind, Result, ReturnType, Safety, Signature, Token, Type, parse_quote,
+    parse_quote_spanned,
 };
 
 use crate::lints::{generated, generated_at};
@@ -66,8 +67,7 @@ impl Method {
 
         check_signature(&sig)?;
         let since = parse_since(&attrs)?.unwrap_or(1);
-        let this = sig.receiver().and_then(|this| as_reference(&this.ty));
-        let is_write = this.is_some_and(|this| this.mutability.is_some());
+        let is_write = sig.receiver().and_then(borrows_mutably) == Some(true);
         let over_quota = find(&attrs, "over_quota");
         if let Some(attribute) = over_quota.filter(|_| !is_write) {
             let message = "only writes need this, because the quota never refuses a read";
@@ -350,12 +350,12 @@ fn check_signature(signature: &Signature) -> Result<()> {
                        consumer do the I/O";
         return Err(Error::new_spanned(keyword, message));
     }
-    if let Some(keyword) = signature.unsafety {
+    if let Safety::Unsafe(keyword) = signature.safety {
         let message = "any client can call this method with any arguments, so it can't be `unsafe`";
         return Err(Error::new_spanned(keyword, message));
     }
     if let Some(this) = signature.receiver()
-        && !as_reference(&this.ty).is_some_and(|it| is_self(&it.elem))
+        && borrows_mutably(this).is_none()
     {
         let message = "a read takes `&self`, and a write takes `&mut self`";
         return Err(Error::new_spanned(this, message));
@@ -376,6 +376,17 @@ fn check_signature(signature: &Signature) -> Result<()> {
         return Err(Error::new_spanned(&signature.ident, message));
     }
     Ok(())
+}
+
+/// Returns `None` unless the receiver is a reference to `Self`.
+fn borrows_mutably(this: &Receiver) -> Option<bool> {
+    match &this.kind {
+        ReceiverKind::Reference(_, _, mutability) => Some(mutability.is_some()),
+        ReceiverKind::Typed(_, ty) => as_reference(ty)
+            .filter(|it| is_self(&it.elem))
+            .map(|it| it.mutability.is_some()),
+        _ => None,
+    }
 }
 
 fn is_self(ty: &Type) -> bool {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::arrivals::{Arrivals, Process};
 use crate::latencies::{Latencies, LatencyBatch};

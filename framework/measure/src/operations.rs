@@ -1,7 +1,7 @@
 //! Abstract operations on records, independent of any encoding.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::popularity::{Keys, Popularity, THETA_DEFAULT};
 

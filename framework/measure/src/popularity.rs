@@ -1,6 +1,6 @@
 //! The key distributions of the Yahoo! Cloud Serving Benchmark (YCSB).
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// How likely each record is to be chosen.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_runtime::client::Class;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::generator::{Request, Requests};
 

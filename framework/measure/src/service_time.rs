@@ -1,6 +1,6 @@
 //! The CPU time of synthetic operations.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// The distribution of a synthetic operation's CPU time.

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::Choice;
 

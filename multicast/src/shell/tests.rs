@@ -5,7 +5,6 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message as _;
 use r2p2::server::response_head;
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 use r2p2_udp::Clock;

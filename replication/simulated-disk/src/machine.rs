@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use hovercraft_core::file_system::{Background, PAGE};
 use hovercraft_core::storage::DiskSpace;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::faults::{Fault, Loss, Trap};
 use super::tree::{Inode, Tree};

@@ -120,8 +120,9 @@ impl Cursor {
         salt: u64,
     ) -> Result<Option<Record<'_>>, StorageError> {
         while self.remaining_len() >= ALIGNMENT as u64 {
-            let words = self.peek(ALIGNMENT)?.chunks_exact(ALIGNMENT);
+            let (words, _) = self.peek(ALIGNMENT)?.as_chunks::<ALIGNMENT>();
             let words_before_salt = words
+                .iter()
                 .take_while(|word| **word != salt.to_be_bytes())
                 .count();
             if words_before_salt == 0 {

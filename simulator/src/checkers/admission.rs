@@ -183,7 +183,7 @@ impl Admission {
             return Ok(());
         };
 
-        let items = packet.payload().chunks_exact(Feedback::LEN);
+        let (items, rest) = packet.payload().as_chunks::<{ Feedback::LEN }>();
         let highest_count = self
             .answered_counts
             .entry((from, answered.epoch))
@@ -193,12 +193,13 @@ impl Admission {
 
         // Bit flips may have made the FEEDBACK unreadable.
         let is_count_plausible = (items.len() as u64..1 << 32).contains(&answered.count);
-        if !items.remainder().is_empty() || !is_count_plausible {
+        if !rest.is_empty() || !is_count_plausible {
             return Ok(());
         }
 
         // The newly answered requests are the last items.
         let retained = items
+            .iter()
             .rev()
             .take(new_items as usize)
             .filter_map(|item| Feedback::parse(item).ok())

@@ -12,7 +12,7 @@ use hovercraft_core::applier::{Applier, ApplierConfig, Effect, Work};
 use hovercraft_core::service::Machine;
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::Address;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::self_check;

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// The distribution of one-way network latency.

@@ -5,7 +5,7 @@
 //! top 12 bits are all set, to mark the seed as a variation. The next 12 bits hold the variation's
 //! number, and the lowest 40 hold the parent seed.
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::streams::{scramble, stream};
 

@@ -12,7 +12,7 @@ use hovercraft_multicast::aggregator::{AggregatorConfig, GroupConfig};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::RouterConfig;
 use r2p2::client::{ClientConfig, Route};
-use rand::Rng;
+use rand::RngExt;
 
 use super::node::exits::ExitDetectionConfig;
 use super::node::starter::Launch;

@@ -10,7 +10,7 @@ use hovercraft_commands::checked::{CheckedLoad, Clients, Crashes, Plan, RoundPro
 use hovercraft_config::ClientOptions;
 use hovercraft_kv::checked::{Load, Mix, Shares};
 use r2p2_udp::Clock;
-use rand::Rng;
+use rand::RngExt;
 use simulator::streams::stream;
 
 use super::namespaces::Namespaces;

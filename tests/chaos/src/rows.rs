@@ -14,7 +14,7 @@ use hovercraft_kv::{Request, Response};
 use hovercraft_runtime::client::{Class, Completion, Executed, PipelinedClient, Ticket};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use simulator::streams::stream;
 
 const ROWS: usize = 2048;

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use hovercraft_config::Durability;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use simulator::streams::stream;
 

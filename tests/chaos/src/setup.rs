@@ -7,7 +7,7 @@ use hovercraft_config::{ClusterConfig, Durability, FanOut, GatewaySection, Local
 use hovercraft_core::Mode;
 use r2p2::Address;
 use r2p2_udp::Provider;
-use rand::Rng;
+use rand::RngExt;
 use simulator::streams::stream;
 
 pub(super) const KEY_NAME: &str = "cluster.key";
@@ -321,7 +321,7 @@ impl Setup {
     }
 }
 
-fn pick<T: Copy>(mut rng: impl Rng, choices: &[T]) -> T {
+fn pick<T: Copy>(mut rng: impl RngExt, choices: &[T]) -> T {
     choices[rng.random_range(0..choices.len())]
 }
 

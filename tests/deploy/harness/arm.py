@@ -10,7 +10,7 @@ from .paths import SOURCE, TOOLS, WORK
 from .shell import sh
 
 TRIPLE = "aarch64-unknown-linux-gnu"
-# conda-forge has the standard library for only some Rust versions.
+# Only used if the target isn't installed. conda-forge has no newer standard library for it.
 RUST_VERSION = "1.94.0"
 
 DIRECTORY = TOOLS / "arm"
@@ -70,6 +70,7 @@ def build():
 
     target = DIRECTORY / "target"
     command = f"cargo build --release --locked -p hovercraft-cli --bin hovercraft --target {TRIPLE}"
+    command += " --ignore-rust-version"
     subprocess.run(
         [*command.split(), "--target-dir", target], cwd=SOURCE, env=environment, check=True
     )

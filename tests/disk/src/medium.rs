@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::{DiskError, tools};
 

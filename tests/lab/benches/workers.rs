@@ -23,7 +23,7 @@ use hovercraft_platform::thread::own_cpu_time;
 use hovercraft_runtime::node::handoff::JobQueue;
 use lab::workers::{Costs, Load, Model, Operation};
 use r2p2_udp::Clock;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// The network and apply threads use the other two cores.

@@ -2,7 +2,7 @@
 //! number changed gets much further.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// Returns a copy of a packet or file with one to three random mutations, which may splice in the

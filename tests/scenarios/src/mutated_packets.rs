@@ -16,7 +16,7 @@ use lab::fuzz::{mutate, with_seeds};
 use r2p2::Address;
 use r2p2::client::Class;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use simulator::registers::Request;
 use simulator::world::{
     aggregator_address, client_address, gateway_address, peer_address, request_address,

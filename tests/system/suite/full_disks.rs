@@ -10,7 +10,7 @@ use hovercraft_core::storage::DiskSpace;
 use lab::fuzz::with_seeds;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use system_tests::disks::Disks;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;

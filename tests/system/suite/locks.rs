@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use hovercraft_config::Durability;
-use rand::Rng;
+use rand::RngExt;
 use simulator::streams::stream;
 use system_tests::nodes::Nodes;
 use system_tests::{Finished, Scratch, Up, alive, local_config, program, run, signal, until};

@@ -17,7 +17,7 @@ use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
 use lab::fuzz::{mutate, with_seeds};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use system_tests::{Scratch, Up};
 
 const N1: NodeId = NodeId(1);

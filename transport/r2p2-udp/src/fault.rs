@@ -3,7 +3,7 @@
 use std::io;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::Queues;
 use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};

@@ -209,7 +209,7 @@ impl Counters {
     /// Extends the kernel's wrapping 32-bit drop count to 64 bits.
     #[cfg(any(target_os = "linux", test))]
     pub(crate) fn update_kernel_drops(&self, drops: u32) {
-        let _ = self.datagrams_dropped_kernel.0.fetch_update(
+        let _ = self.datagrams_dropped_kernel.0.try_update(
             Ordering::Relaxed,
             Ordering::Relaxed,
             |total| {

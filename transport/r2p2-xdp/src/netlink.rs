@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use netlink_packet_core::{
-    NLM_F_DUMP, NLM_F_MULTIPART, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    Emitable as _, NLM_F_DUMP, NLM_F_MULTIPART, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
@@ -16,7 +16,6 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 
 use crate::frame::Mac;
 use crate::next_hops::Route;
@@ -46,7 +45,7 @@ pub(crate) struct Netlink {
 impl Netlink {
     pub(crate) fn open() -> io::Result<Self> {
         Ok(Self {
-            socket: Socket::new(NETLINK_ROUTE)?,
+            socket: Socket::new(libc::NETLINK_ROUTE)?,
             sequence: 0,
         })
     }
@@ -159,8 +158,6 @@ impl Netlink {
 
     /// Looks up `ip` in the kernel's neighbour table.
     pub(crate) fn neighbour(&mut self, interface: u32, ip: Ipv4Addr) -> Option<Mac> {
-        use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
-
         let mut request = NeighbourMessage::default();
         request.header.family = AddressFamily::Inet;
         request.header.ifindex = interface;
@@ -175,10 +172,13 @@ impl Netlink {
         let RouteNetlinkMessage::NewNeighbour(reply) = reply else {
             return None;
         };
-        if !matches!(
-            reply.header.state,
-            Reachable | Stale | Delay | Probe | Permanent | Noarp
-        ) {
+        let resolved = NeighbourState::Reachable
+            | NeighbourState::Stale
+            | NeighbourState::Delay
+            | NeighbourState::Probe
+            | NeighbourState::Permanent
+            | NeighbourState::NoArp;
+        if !reply.header.state.intersects(resolved) {
             return None;
         }
 
@@ -201,10 +201,9 @@ impl Netlink {
         let mut request = NetlinkMessage::from(request);
         request.header.flags = NLM_F_REQUEST | flags;
         request.header.sequence_number = self.sequence;
-        request.finalize();
 
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        request.emit(&mut bytes).map_err(io::Error::other)?;
         self.socket.send(&bytes, 0)?;
 
         let mut replies = Vec::new();

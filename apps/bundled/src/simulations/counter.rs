@@ -1,5 +1,5 @@
 use hovercraft::simulator::{Model, Simulation, check};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::counter::{Counter, Request};
 

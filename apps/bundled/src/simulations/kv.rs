@@ -9,7 +9,7 @@ use bytes::Bytes;
 use history::linearizability::kv::{KeyModel, KeyOp, Op};
 use hovercraft::simulator::{SimulatedClient, Simulation, check};
 use hovercraft_kv::{Kv, PAGE_MAX, Request, Response, checked};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 const COUNTERS: &str = "counter/";

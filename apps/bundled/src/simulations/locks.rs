@@ -5,7 +5,7 @@
 
 use hovercraft::simulator::{Model, SimulatedClient, Simulation, check};
 use hovercraft_locks::{LEASE_MIN, Locks, Reply, Request};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 const LOCK_COUNT: u32 = 2;

@@ -10,7 +10,7 @@ use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_kv as kv;
 use hovercraft_measure::operations::{Mix, Operation, Operations, Ycsb};
 use hovercraft_measure::popularity::{Popularity, THETA_DEFAULT};
-use rand::RngCore;
+use rand::Rng;
 
 const KEY_TEMPLATE: [u8; 16] = *b"user000000000000";
 const KEY_PREFIX_LEN: usize = "user".len();

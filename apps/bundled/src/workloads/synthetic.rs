@@ -5,7 +5,7 @@ use hovercraft::service::BoxError;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_measure::service_time::ServiceTime;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::synthetic;
 

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use history::linearizability::kv::{KeyOp, Op, Ret};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// The percentage of each kind of operation. The remainder are register reads.

@@ -7,7 +7,7 @@ use hovercraft::Class;
 use hovercraft_commands::checked::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use hovercraft_commands::command::Failure;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::generate::{KeyKind, LastSeenValues, Shares};
 use super::judge::{KvHistory, judge};

@@ -435,7 +435,7 @@ impl Link {
             return Ok(());
         }
 
-        let buffer = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
+        let mut encoded = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
         let needs_origin = parts.iter().any(|part| part.job.needs_origin());
         let request = Request {
             is_write: sent.is_write,
@@ -446,7 +446,7 @@ impl Link {
                 None
             },
         };
-        let encoded = postcard::to_extend(&request, buffer).map_err(io::Error::other)?;
+        postcard::to_extend(&request, &mut encoded).map_err(io::Error::other)?;
         self.transmit(encoded.into(), 0, sent)
     }
 

@@ -86,10 +86,10 @@ fn format_command(command: &Command) -> Value {
     // `CONFIG SET` is the only way for a password to reach the log, because `AUTH`, `HELLO`, `ACL`
     // and `MIGRATE` never leave the front end.
     if command.name == "config|set" {
-        for pair in words[2..].chunks_exact_mut(2) {
-            let name = pair[0].as_str().unwrap_or_default().to_ascii_lowercase();
+        for [name, value] in words[2..].as_chunks_mut().0 {
+            let name = name.as_str().unwrap_or_default().to_ascii_lowercase();
             if name.ends_with("pass") || name.ends_with("auth") {
-                pair[1] = REDACTED.into();
+                *value = REDACTED.into();
             }
         }
     }

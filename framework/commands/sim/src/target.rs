@@ -132,7 +132,7 @@ impl<'a> Target<'a> {
 
 #[cfg(test)]
 pub(crate) fn registers() -> Simulation {
-    use simulator::rand::Rng;
+    use simulator::rand::RngExt;
     use simulator::rand::rngs::SmallRng;
     use simulator::registers::Request;
     use simulator::{Registers, check};

@@ -17,7 +17,7 @@ use hovercraft_runtime::client::{
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use crate::output::Failure;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::service::{Message, NESTING_MAX, decode_message, encode};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::*;

@@ -3,7 +3,7 @@ use std::time::Duration;
 use hovercraft_core::{ClientId, SessionEnd};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::recording::{Part, Recording, TrialCall};
 use super::replay::{RestartMode, are_same_facts, replay};

@@ -25,7 +25,7 @@ pub(crate) mod known {
     //! Data with known properties.
 
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     pub(crate) fn rng(seed: u64) -> SmallRng {
         SmallRng::seed_from_u64(seed)

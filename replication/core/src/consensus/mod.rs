@@ -28,7 +28,7 @@ use raft::eraftpb::{
 };
 use raft::{INVALID_ID, Raft, StateRole};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::config::{NodeConfig, Timing};
 use crate::id::{LogIndex, MemberId, Term};

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use r2p2::congestion::PathDelay;
 use r2p2::{Digest, Instant};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::flow::{FLOW_BYTES_MAX, Flow, Queueing, RoundTrip};

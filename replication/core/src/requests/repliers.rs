@@ -14,7 +14,7 @@ use std::time::Duration;
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use crate::flow::Queueing;

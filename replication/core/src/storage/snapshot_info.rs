@@ -24,9 +24,7 @@ impl SnapshotInfo {
     pub fn emit(&self) -> [u8; Self::LEN] {
         let fields = [self.id, self.index, self.term, self.len];
         let mut bytes = [0; Self::LEN];
-        for (word, field) in bytes.chunks_exact_mut(8).zip(fields) {
-            word.copy_from_slice(&field.to_be_bytes());
-        }
+        bytes.copy_from_slice(fields.map(u64::to_be_bytes).as_flattened());
         bytes
     }
 

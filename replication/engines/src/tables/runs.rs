@@ -165,7 +165,7 @@ impl Runs {
             runs: self.runs.iter().map(to_manifest_run).collect(),
         };
 
-        let mut bytes = postcard::to_allocvec(&manifest).expect("a manifest can be encoded");
+        let mut bytes = postcard::to_vec(&manifest).expect("a manifest can be encoded");
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
         bytes
     }

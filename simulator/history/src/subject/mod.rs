@@ -11,7 +11,7 @@ use hovercraft_core::service::{
     encode,
 };
 use hovercraft_core::{Service, StateMachine};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 pub use self::random::NamedKey;

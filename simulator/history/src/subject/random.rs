@@ -2,7 +2,7 @@
 //! so that requests often refer to the same things. If the clients have keys, the pool also has
 //! their names and numbers, so that an operator's request can grant access to one of them.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::de::value::{Error, U32Deserializer};
 use serde::de::{

@@ -12,7 +12,7 @@ use hovercraft_core::{LogIndex, MemberId};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::moments::{CriticalMoment, MOMENTS};
 use crate::World;

@@ -13,7 +13,7 @@ use hovercraft_core::message::{AggCommit, AppendAck, Envelope, Message};
 use hovercraft_multicast::credit::RpcId;
 use r2p2::Address;
 use r2p2::wire::{Feedback, Header, NodeAddresses, Packet, write_feedback, write_nodes};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::flight::{internal_packets, message};

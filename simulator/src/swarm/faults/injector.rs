@@ -4,7 +4,7 @@ use std::time::Duration;
 use hovercraft_core::LogIndex;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::ambushes::{Ambushes, Order};
 use super::damage;

@@ -15,7 +15,7 @@ use hovercraft_core::log::entry::{Bundling, EntryKind};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session, SessionTerms};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::World;

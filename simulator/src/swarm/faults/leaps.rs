@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

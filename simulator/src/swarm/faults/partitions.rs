@@ -1,6 +1,6 @@
 //! Network partitions, represented by the `(sender, receiver)` pairs that they block.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 

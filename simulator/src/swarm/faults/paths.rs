@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use r2p2::server::Via;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::swarm::options::{FaultId, FaultKind, Options};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::message::Message;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 

@@ -7,7 +7,7 @@
 use hovercraft_admin::operator::{BackupError, Copied, OperatorError};
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore as _};
 use hovercraft_core::{LogIndex, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

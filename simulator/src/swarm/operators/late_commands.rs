@@ -9,7 +9,7 @@ use hovercraft_core::membership::UNCLAIMED;
 use hovercraft_core::node::AdminRequest;
 use hovercraft_core::{ClusterId, Incarnation, LogIndex, MemberId, Node, NodeId};
 use r2p2::Address;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::World;

@@ -20,7 +20,7 @@ use hovercraft_core::node::StopReason;
 use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::recipes::{CommandResult, Recipe, RecipeAction, Restart};
 use crate::World;

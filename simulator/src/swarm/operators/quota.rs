@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::World;

@@ -14,7 +14,7 @@ use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 

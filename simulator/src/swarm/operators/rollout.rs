@@ -8,7 +8,7 @@ use std::time::Duration;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::{MemberId, Node, NodeId};
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

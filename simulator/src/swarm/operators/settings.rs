@@ -5,7 +5,7 @@
 
 use hovercraft_core::Settings;
 use hovercraft_core::session::SessionLimits;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

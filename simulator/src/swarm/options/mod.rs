@@ -33,7 +33,7 @@ use std::time::Duration;
 use hovercraft_core::Mode;
 use hovercraft_multicast::router::RouterConfig;
 use r2p2::wire::Policy;
-use rand::Rng;
+use rand::RngExt;
 
 pub use self::aggregator::AggregatorOptions;
 pub use self::bundles::Bundles;

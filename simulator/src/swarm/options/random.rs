@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::uniform::SampleRange;
 
 use crate::streams::stream;

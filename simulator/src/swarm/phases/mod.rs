@@ -188,8 +188,8 @@ fn observed_world(
         .old
         .as_ref()
         .is_some_and(|old| old.version() < plan.new.version());
-    let changes_format =
-        raises_version && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
+    let changes_format = raises_version
+        && rand::RngExt::random(&mut crate::streams::stream(options.seed, "format", 0));
 
     let program = |age: Age| {
         let build = plan.build(age);

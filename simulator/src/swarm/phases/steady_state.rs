@@ -16,7 +16,7 @@ use hovercraft_core::service::CLOCK_JUMP_MAX;
 use hovercraft_core::{MemberId, Mode, Node};
 use r2p2::client::{Class, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
-use rand::Rng;
+use rand::RngExt;
 
 use super::budget::{ANNOUNCE_INTERVAL, Meter};
 use crate::streams::stream;

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use history::subject::NamedKey;
 use r2p2::wire::ClientKey;
 use r2p2_seal::client_number;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 const OPERATOR: &str = "admin";

@@ -9,7 +9,7 @@ use hovercraft_core::service::{Effects, Machine};
 use hovercraft_core::table::copy_state;
 use hovercraft_core::{Context, LogIndex, Reply};
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::age::Age;

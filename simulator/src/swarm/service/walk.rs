@@ -19,7 +19,7 @@ use hovercraft_core::{
 };
 use r2p2::Instant;
 use r2p2::client::Outcome;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::age::Age;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use hovercraft_core::applier::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply};
 use hovercraft_core::{ClusterId, LogIndex, Node, Position};
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 

@@ -12,7 +12,7 @@ use hovercraft_core::client::Executed;
 use hovercraft_core::{Class, Mode};
 use r2p2::Instant;
 use r2p2::client::{Completion, NotExecuted, Outcome, SubmitError, Ticket};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use self::local_reads::LocalReader;

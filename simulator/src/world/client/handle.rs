@@ -8,7 +8,7 @@ use hovercraft_core::client::{
 };
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 
 use super::host::{ClientHost, ConsumedEvent};
 use super::hosts::Clients;

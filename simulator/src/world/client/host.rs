@@ -8,7 +8,7 @@ use hovercraft_core::client::{
 };
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::addresses::{REQUEST_GROUP, gateway_address, request_address};
 use crate::checkers::outcomes::Outcomes;

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::server::Via;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
@@ -54,8 +54,8 @@ impl Eavesdropper {
             2 => recorded
                 .iter()
                 .filter(|datagram| datagram.to == victim)
-                .choose_multiple(rng, BURST_MAX),
-            _ => recorded.choose_multiple(rng, BURST_MAX).collect(),
+                .sample(rng, BURST_MAX),
+            _ => recorded.sample(rng, BURST_MAX).collect(),
         };
 
         chosen

@@ -17,7 +17,7 @@ use hovercraft_multicast::aggregator::{Aggregator, Counters};
 
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use super::strays::Strays;
 use crate::addresses::{PEER_PORT, aggregator_address, peer_address};

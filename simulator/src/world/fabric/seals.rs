@@ -23,7 +23,7 @@ use r2p2_seal::{
     AggregatedMessages, Batch, ClientKeys, ClusterSecrets, Outbound, PacketProtector,
     ProtectorConfig, ProtectorCounters, Rotation, Secret, SocketRole, WallTime, client_number,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::addresses::{PEER_PORT, aggregator_address, gateway_address};

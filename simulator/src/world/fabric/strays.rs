@@ -15,7 +15,7 @@ use hovercraft_multicast::{Output, Role};
 use r2p2::client::Client;
 use r2p2::wire::{Header, MessageType, Packet};
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::checkers::{self, Violation};

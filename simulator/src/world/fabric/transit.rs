@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::eavesdropper::corrupt_sealed;

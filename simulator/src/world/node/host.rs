@@ -17,7 +17,7 @@ use prost::Message as _;
 use r2p2::wire::KeyEpochs;
 use r2p2::{Address, Instant};
 use r2p2_seal::WallTime;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::backlog::{Backlog, NodeThread};

@@ -14,7 +14,7 @@ use hovercraft_core::snapshot::{
 use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 
 use super::service_thread::{QueuedWork, ServiceThread, Stride};
 use crate::addresses::PEER_PORT;
@@ -180,7 +180,7 @@ impl Process {
         self.timer_delay = delay;
     }
 
-    pub(super) fn randomize_driver(&mut self, rng: &mut impl Rng) {
+    pub(super) fn randomize_driver(&mut self, rng: &mut impl RngExt) {
         self.reports_late = rng.random_ratio(1, 2);
         self.verifies_fast_path = rng.random_ratio(1, 4);
     }

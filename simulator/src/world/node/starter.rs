@@ -23,7 +23,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Addresses, NodeId};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// Upper bound for a normal write, on the accelerated startup clock.

@@ -1,7 +1,7 @@
 use hovercraft_multicast::aggregator::Aggregator;
 use hovercraft_multicast::{Output, Role as _, To};
 use r2p2::server::Via;
-use rand::Rng;
+use rand::RngExt;
 
 use super::host::RoleHost;
 use crate::addresses::{PEER_GROUP, aggregator_address};

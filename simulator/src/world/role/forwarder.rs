@@ -3,7 +3,7 @@ use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
 use hovercraft_multicast::router::{Router, RouterConfig};
 use hovercraft_multicast::{Output, Role, To};
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::addresses::{REQUEST_GROUP, request_address};

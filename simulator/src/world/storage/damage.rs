@@ -14,7 +14,7 @@ use hovercraft_simulated_disk::SimulatedDisk;
 use hovercraft_storage::directory::{MANIFEST, segment_path};
 use hovercraft_storage::snapshot_store::{FileSnapshotStore, RECEIVING, SNAPSHOT_SUFFIX};
 use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 

@@ -22,7 +22,7 @@ use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, space, table
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::damage::damage_received;
 use super::data_dir::{self, DATA_DIR, TRAILER_LEN, scrub};

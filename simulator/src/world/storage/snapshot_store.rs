@@ -17,7 +17,7 @@ use hovercraft_core::table::Store;
 use hovercraft_core::table::execute_work;
 use hovercraft_core::{LogIndex, Term};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::disk::DiskConfig;
 

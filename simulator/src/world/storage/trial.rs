@@ -19,7 +19,7 @@ use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
 use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, space};
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::damage::{Damage, Damager, Effect};

@@ -12,7 +12,7 @@ use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
 use hovercraft_simulated_disk::{Loss, Trap};
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::data_dir::snapshot_path;

@@ -3,7 +3,7 @@ use std::time::Duration;
 use hovercraft_core::UnixTime;
 use r2p2::Instant;
 use r2p2_seal::WallTime;
-use rand::Rng;
+use rand::RngExt;
 
 /// Clock settings, from which each process picks random values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -52,7 +52,7 @@ impl Default for Clock {
 }
 
 impl Clock {
-    pub(crate) fn start<R: Rng>(now: Instant, config: ClockConfig, rng: &mut R) -> Self {
+    pub(crate) fn start<R: RngExt>(now: Instant, config: ClockConfig, rng: &mut R) -> Self {
         let drift_max = i64::from(config.drift_ppm_max);
         let drift = if drift_max == 0 {
             0

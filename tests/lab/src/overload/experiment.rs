@@ -10,7 +10,7 @@ use hovercraft_core::{Mode, Term};
 use r2p2::Instant;
 use r2p2::client::{Class, NotExecuted, Outcome, Ticket};
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::measurement::{Measurement, OK, Operation};

@@ -53,7 +53,7 @@ use std::time::Duration;
 
 use hovercraft_core::node::{CommandError, Counters};
 use hovercraft_core::{LogIndex, StateMachine, Term};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 pub use actor::{ClientHandle, Operation};

@@ -19,7 +19,7 @@ use hovercraft_core::service::encode;
 use hovercraft_core::{LogIndex, Mode, Node, NodeId};
 use r2p2::Instant;
 use r2p2::client::{Outcome, Route};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;

@@ -21,7 +21,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::snapshot::CHUNK_LEN;
 use hovercraft_core::{Class, Context, LogIndex, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::{Outcome, Route};
-use rand::Rng;
+use rand::RngExt;
 
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;

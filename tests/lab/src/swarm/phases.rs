@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use simulator::checkers::Violation;
 use simulator::recording::{Recording, RecordingConfig};
 use simulator::streams::stream;

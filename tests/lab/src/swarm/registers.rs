@@ -11,7 +11,7 @@ use hovercraft_core::service::{BoxError, Needs, Parallel, ParallelMachine, Parts
 use hovercraft_core::{
     Class, ClientId, Context, Mode, QueryContext, Reply, SessionEnd, StateMachine,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

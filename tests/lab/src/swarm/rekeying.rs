@@ -22,7 +22,7 @@ use hovercraft_core::{LogIndex, Mode};
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Route;
 use r2p2::wire::ClientKey;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use simulator::checkers::Violation;

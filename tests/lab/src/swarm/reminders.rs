@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use hovercraft_core::{ClientId, Context, QueryContext};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 /// Few enough timer ids that pending timers are often replaced or cancelled.

@@ -25,7 +25,7 @@ use hovercraft_core::{MemberId, Mode, Node, NodeId};
 use r2p2::Address;
 use r2p2::client::{Class, Outcome, Ticket};
 use r2p2::wire::Packet;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

@@ -31,7 +31,7 @@ use hovercraft_storage::backups::{Backup, choose};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
 use r2p2::Address;
 use r2p2::client::Route;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 

@@ -15,7 +15,7 @@ use hovercraft_core::service::{
 };
 use hovercraft_core::table::Table;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use hovercraft_core::service::{Needs, Parts};
 use hovercraft_core::{ClientId, Context, QueryContext, SessionEnd};
 use r2p2::Instant;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 

@@ -18,7 +18,7 @@ use hovercraft_core::{
 };
 use r2p2::wire::Session;
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 

@@ -13,7 +13,7 @@ use hovercraft_core::service::{BoxError, Bytewise, Needs, Parallel, ParallelMach
 use hovercraft_core::{Class, Context, NodeId, QueryContext, Reply, StateMachine};
 use r2p2::wire::Session;
 use r2p2::{Address, Instant};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use simulator::streams::stream;

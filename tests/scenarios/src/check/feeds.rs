@@ -6,7 +6,7 @@ use hovercraft::feed::{Cursor, Page};
 use hovercraft::service::Message;
 use hovercraft::{Class, Context, Feed, QueryContext, Service, Table};
 use prerequisites::sample_size;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 use simulator::check;

@@ -6,7 +6,7 @@ use hovercraft::testing::Harness;
 use hovercraft::{ClientId, Context, SessionEnd, Table, client_key_of};
 use serde::{Deserialize, Serialize};
 use simulator::check::{Check, Valuewise};
-use simulator::rand::Rng;
+use simulator::rand::RngExt;
 use simulator::swarm::Report;
 use simulator::{Simulation, check};
 

@@ -13,7 +13,7 @@ use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 use simulator::check::{Check, Simulation, Valuewise};
 use simulator::checkers::Violation;
-use simulator::rand::Rng;
+use simulator::rand::RngExt;
 use simulator::shell::Failure;
 use simulator::swarm::Verdict;
 

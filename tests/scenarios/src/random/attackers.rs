@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::{CALLER, PROMPT, burst, tolerates};
 use super::site::{Site, TICK, open};

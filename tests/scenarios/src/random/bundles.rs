@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use r2p2::client::{Class, Outcome, Ticket};
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::{CALLER, LOADER};
 use super::site::Site;

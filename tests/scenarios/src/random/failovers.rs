@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::{BUSY, CALLER, LOADER, answers_within, burst, load, load_until};
 use super::site::{Site, TICK};

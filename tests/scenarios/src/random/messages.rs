@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hovercraft_core::client::Notification;
 use r2p2::wire::{MESSAGE_COST, UNASKED_PACKETS};
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::{CALLER, LOADER, load_until, tolerates};
 use super::service::{WATCHER, publish};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hovercraft_admin::operator::Overview;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::{LogIndex, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::load::{CALLER, LOADER, burst, load, status, watch_replies};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::Address;
 use r2p2::wire::{Policy, write_ack, write_drop};
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::PROMPT;
 use super::site::{Site, TICK};

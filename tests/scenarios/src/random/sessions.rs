@@ -10,7 +10,7 @@ use hovercraft_core::Mode;
 use hovercraft_core::client::{GATEWAY_BYPASS_TIMEOUTS, Notification};
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Route;
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::{CALLER, LOADER, burst, watch_replies};
 use super::site::{Site, TICK};

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::load::{BUSY, CALLER, LOADER, PROMPT, answers_within, burst, load};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::{CALLER, status};
 use super::service::{ALARM, DATE, WATCHER};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use r2p2::client::Class;
 use r2p2::server::Via;
-use rand::Rng;
+use rand::RngExt;
 
 use super::load::{BUSY, LOADER, PROMPT, burst, load, tolerates};
 use super::site::{Site, TICK};

@@ -18,7 +18,7 @@ use r2p2::client::{Outcome, Ticket};
 use r2p2::wire::{Extensions, Header, MessageType, Policy, Session};
 use r2p2::{Address, MessageHead};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use simulator::Registers;
 use simulator::registers::Request::Add;
 use simulator::world::{peer_address, request_address};

@@ -10,7 +10,7 @@ use history::linearizability::BUDGET_DEFAULT;
 use history::linearizability::kv::{self, Op, Ret};
 use r2p2_udp::Clock;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use system_tests::{Scratch, signal, until};
 
 use super::harness::{Client, Cluster, ask_server, connect, kill_server};

@@ -6,7 +6,7 @@ use std::thread;
 use lab::fuzz::with_seeds;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use system_tests::{Scratch, run};
 
 use super::harness::{Client, Cluster, connect};

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::time::{Duration, SystemTime};
 
 use hovercraft::UnixTime;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rust_decimal::Decimal;
 use uuid::Uuid;

@@ -10,7 +10,7 @@ use std::process::Command;
 use hovercraft::client::{CallErrorKind, ClientOptions};
 use hovercraft::service::NESTING_MAX;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use system_tests::{HANG, finish};
 

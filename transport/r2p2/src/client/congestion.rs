@@ -11,7 +11,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::config::ClientConfig;
 use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, TARGET_DELAY, Window, WindowLimits};
@@ -307,7 +307,7 @@ impl Congestion {
         now: Instant,
         claim: Option<Claim>,
         sample: Sample,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) {
         let Sample {
             from,
@@ -477,7 +477,7 @@ impl Congestion {
         now: Instant,
         claim: Claim,
         sent: Instant,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) {
         self.last_abandoned_at = Some(now);
         // Pauses scale with the RTT, which would keep its pre-overload value if replies stopped.
@@ -536,7 +536,7 @@ impl Congestion {
         now: Instant,
         claim: Claim,
         operations: usize,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
     ) {
         let nodes_pause = self
             .node_window

@@ -23,7 +23,7 @@ mod tests;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::reassembly::ReassemblyCounters;
 use crate::wire::{Header, MessageType, Packet};

@@ -79,11 +79,10 @@ impl Inbox {
         payload: &[u8],
         deliver: &mut dyn FnMut(Feedback),
     ) {
-        let items = payload.chunks_exact(Feedback::LEN);
+        let (items, rest) = payload.as_chunks::<{ Feedback::LEN }>();
         let len = items.len() as u64;
-        let is_malformed = !items.remainder().is_empty()
-            || len > answered.count
-            || answered.count >= u64::MAX - WINDOW;
+        let is_malformed =
+            !rest.is_empty() || len > answered.count || answered.count >= u64::MAX - WINDOW;
         if is_malformed {
             self.counters.feedback_unreadable += 1;
             return;

@@ -39,17 +39,15 @@ impl Watchdog {
 
 /// Starts over whenever the node restarts, until `stopped` closes.
 fn notify_until_stopped(node: &Supervisor, stopped: &Receiver<()>) {
-    const UNSET_ENV: bool = false;
-    const PINGS_PER_TIMEOUT: u64 = 4;
+    const PINGS_PER_TIMEOUT: u32 = 4;
 
-    let mut timeout_us = 0;
-    let watchdog_interval = sd_notify::watchdog_enabled(UNSET_ENV, &mut timeout_us)
-        .then(|| Duration::from_micros(timeout_us / PINGS_PER_TIMEOUT));
+    let watchdog_interval =
+        sd_notify::watchdog_enabled().map(|timeout| timeout / PINGS_PER_TIMEOUT);
     let startup_interval = watchdog_interval.map_or(STARTUP_POLL_INTERVAL, |interval| {
         interval.min(STARTUP_POLL_INTERVAL)
     });
     let wait_for_stop = |time| stopped.recv_timeout(time) != Err(RecvTimeoutError::Timeout);
-    let notify = |state: NotifyState<'_>| sd_notify::notify(UNSET_ENV, &[state]);
+    let notify = |state: NotifyState<'_>| sd_notify::notify(&[state]);
 
     loop {
         let status = NotifyState::Status(

@@ -3,7 +3,7 @@
 use prerequisites::sample;
 use r2p2::wire::{BundleWriter, Items};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::log::entry::{Bundling, Credential};

@@ -3,7 +3,7 @@ use std::collections::VecDeque;
 
 use prerequisites::{is_full_sweep, sample};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::mixing::mix;

@@ -9,18 +9,14 @@
 //! other item has a byte of its own, so we limit the items of all lists and maps together to the
 //! length of the input, plus an allowance.
 
-use postcard::Error;
 use postcard::de_flavors::Slice;
+use serde::de::value::U32Deserializer;
 use serde::de::{
-    Deserialize, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    Deserialize, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
 };
 
-use super::byte_lists;
-
-// These borrow variants that postcard never returns while it decodes.
-pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
-pub(super) const TOO_MANY_ITEMS: Error = Error::SerializeBufferFull;
+use super::{Malformed, byte_lists};
 
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
@@ -39,7 +35,7 @@ impl Limits {
     pub(super) fn decode<'de, T: Deserialize<'de>>(
         self,
         bytes: &'de [u8],
-    ) -> Result<(T, &'de [u8]), Error> {
+    ) -> Result<(T, &'de [u8]), Malformed> {
         let mut input = Input {
             postcard: postcard::Deserializer::from_bytes(bytes),
             len: bytes.len(),
@@ -66,14 +62,14 @@ struct Decoder<'a, 'de> {
 
 impl<'a, 'de> Decoder<'a, 'de> {
     #[inline]
-    fn read<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
-        T::deserialize(&mut self.input.postcard)
+    fn read<T: Deserialize<'de>>(&mut self) -> Result<T, Malformed> {
+        Ok(T::deserialize(&mut self.input.postcard)?)
     }
 
     #[inline]
-    fn descend(self) -> Result<Self, Error> {
+    fn descend(self) -> Result<Self, Malformed> {
         Ok(Self {
-            depth_left: self.depth_left.checked_sub(1).ok_or(TOO_DEEP)?,
+            depth_left: self.depth_left.checked_sub(1).ok_or(Malformed::TooDeep)?,
             ..self
         })
     }
@@ -87,10 +83,10 @@ impl<'a, 'de> Decoder<'a, 'de> {
     }
 
     #[inline]
-    fn into_items(mut self) -> Result<Elements<'a, 'de>, Error> {
+    fn into_items(mut self) -> Result<Elements<'a, 'de>, Malformed> {
         let remaining = self.read()?;
         let items_left = self.input.items_left.checked_sub(remaining);
-        self.input.items_left = items_left.ok_or(TOO_MANY_ITEMS)?;
+        self.input.items_left = items_left.ok_or(Malformed::TooManyItems)?;
         Ok(Elements {
             reader: self,
             remaining,
@@ -101,14 +97,14 @@ impl<'a, 'de> Decoder<'a, 'de> {
 macro_rules! forward {
     ($($method:ident)*) => {
         $(#[inline]
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.input.postcard.$method(visitor)
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Malformed> {
+            Ok(self.input.postcard.$method(visitor)?)
         })*
     };
 }
 
 impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
-    type Error = Error;
+    type Error = Malformed;
 
     forward! {
         deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit
@@ -126,7 +122,7 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Malformed> {
         visitor.visit_unit()
     }
 
@@ -135,12 +131,12 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Malformed> {
         visitor.visit_newtype_struct(self)
     }
 
     #[inline]
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Malformed> {
         let mut inner = self.descend()?;
         if inner.read()? {
             visitor.visit_some(inner)
@@ -150,7 +146,7 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
     }
 
     #[inline]
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Malformed> {
         let mut inner = self.descend()?;
         match byte_lists::visit_whole::<V, _>(|| inner.read())? {
             Some(bytes) => Ok(bytes),
@@ -159,7 +155,7 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
     }
 
     #[inline]
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Malformed> {
         visitor.visit_map(self.descend()?.into_items()?)
     }
 
@@ -168,7 +164,7 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
         self,
         remaining: usize,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Malformed> {
         visitor.visit_seq(Elements {
             reader: self,
             remaining,
@@ -181,7 +177,7 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
         _: &'static str,
         len: usize,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Malformed> {
         self.deserialize_tuple(len, visitor)
     }
 
@@ -191,7 +187,7 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
         _: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Malformed> {
         self.deserialize_tuple(fields.len(), visitor)
     }
 
@@ -201,37 +197,41 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Malformed> {
         visitor.visit_enum(self.descend()?)
     }
 }
 
 impl<'de> EnumAccess<'de> for Decoder<'_, 'de> {
-    type Error = Error;
+    type Error = Malformed;
     type Variant = Self;
 
     #[inline]
-    fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        mut self,
+        seed: V,
+    ) -> Result<(V::Value, Self), Malformed> {
         let index: u32 = self.read()?;
-        Ok((seed.deserialize(index.into_deserializer())?, self))
+        let variant = seed.deserialize(U32Deserializer::<Malformed>::new(index))?;
+        Ok((variant, self))
     }
 }
 
 impl<'de> VariantAccess<'de> for Decoder<'_, 'de> {
-    type Error = Error;
+    type Error = Malformed;
 
     #[inline]
-    fn unit_variant(self) -> Result<(), Error> {
+    fn unit_variant(self) -> Result<(), Malformed> {
         Ok(())
     }
 
     #[inline]
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Malformed> {
         seed.deserialize(self)
     }
 
     #[inline]
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Malformed> {
         self.deserialize_tuple(len, visitor)
     }
 
@@ -240,7 +240,7 @@ impl<'de> VariantAccess<'de> for Decoder<'_, 'de> {
         self,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, Malformed> {
         self.deserialize_tuple(fields.len(), visitor)
     }
 }
@@ -251,13 +251,13 @@ struct Elements<'a, 'de> {
 }
 
 impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
-    type Error = Error;
+    type Error = Malformed;
 
     #[inline]
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         seed: T,
-    ) -> Result<Option<T::Value>, Error> {
+    ) -> Result<Option<T::Value>, Malformed> {
         let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(None);
         };
@@ -276,18 +276,18 @@ impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
 }
 
 impl<'de> MapAccess<'de> for Elements<'_, 'de> {
-    type Error = Error;
+    type Error = Malformed;
 
     #[inline]
     fn next_key_seed<K: DeserializeSeed<'de>>(
         &mut self,
         seed: K,
-    ) -> Result<Option<K::Value>, Error> {
+    ) -> Result<Option<K::Value>, Malformed> {
         self.next_element_seed(seed)
     }
 
     #[inline]
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Malformed> {
         seed.deserialize(self.reader.reborrow())
     }
 

@@ -11,6 +11,7 @@
 use std::cell::RefCell;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 
 use serde::ser::{self, Serialize, Serializer};
 
@@ -134,15 +135,17 @@ struct Append<'a>(&'a mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Append<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         // Most numbers take one byte, for which calling `memcpy` is several times slower.
         match bytes {
             [byte] => self.0.push(*byte),
@@ -151,7 +154,7 @@ impl postcard::ser_flavors::Flavor for Append<'_> {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }
@@ -165,9 +168,7 @@ struct Encoder<'a, 's> {
 impl<'a, 's> Encoder<'a, 's> {
     #[inline]
     fn postcard(&mut self) -> postcard::Serializer<Append<'_>> {
-        postcard::Serializer {
-            output: Append(self.output.bytes),
-        }
+        postcard::Serializer::from_flavor(Append(self.output.bytes))
     }
 
     #[inline]

@@ -4,6 +4,7 @@ mod byte_lists;
 mod decoder;
 mod encoder;
 mod fault;
+mod malformed;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -16,10 +17,11 @@ use super::schema::Known;
 use super::{KEY_OF_SESSION, QueryContext, Reply};
 use crate::Format;
 use crate::reasons::REPLY_TOO_LARGE;
-use decoder::{Limits, TOO_DEEP, TOO_MANY_ITEMS};
+use decoder::Limits;
 pub(crate) use encoder::{Encoding, Misnamed};
 pub use fault::EncodeError;
 pub(crate) use fault::Fault;
+pub(crate) use malformed::Malformed;
 pub(crate) use rules::Rules;
 
 /// The maximum nesting depth of enums, options, sequences and maps in a request, reply or event.
@@ -68,11 +70,8 @@ pub(crate) fn panic_unencodable<T: ?Sized>(why: &EncodeError) -> ! {
 /// # Panics
 /// Panics if the type's `Serialize` implementation fails.
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
-    try_encoded_len(value).expect("the Serialize implementation of this type returned an error")
-}
-
-pub(crate) fn try_encoded_len<T: Serialize + ?Sized>(value: &T) -> postcard::Result<usize> {
-    postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default())
+    postcard::serialized_size(value)
+        .expect("the Serialize implementation of this type returned an error")
 }
 
 /// Encodes a request, or fails if the nodes would not get the same value.
@@ -221,7 +220,9 @@ fn decode_key(bytes: &[u8]) -> Option<&str> {
 }
 
 #[inline]
-pub(super) fn try_decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<(T, &[u8])> {
+pub(super) fn try_decode_prefix<T: DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<(T, &[u8]), Malformed> {
     Limits::NONE.decode(bytes)
 }
 
@@ -231,16 +232,7 @@ pub(super) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u
 }
 
 #[cold]
-fn describe_error(error: postcard::Error, bytes: &[u8], name: &str) -> DecodeError {
-    let reason = match error {
-        // Postcard discards the messages of custom errors.
-        postcard::Error::SerdeDeCustom => {
-            "they have an unknown variant, or a value that a type refuses".to_owned()
-        }
-        TOO_DEEP => format!("they are nested deeper than {NESTING_MAX} levels"),
-        TOO_MANY_ITEMS => "they claim more items than they hold".to_owned(),
-        other => other.to_string(),
-    };
+fn describe_error(reason: Malformed, bytes: &[u8], name: &str) -> DecodeError {
     DecodeError(format!(
         "{} bytes are not a valid {}: {reason}",
         bytes.len(),

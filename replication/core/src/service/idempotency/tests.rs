@@ -3,7 +3,7 @@ use std::num::NonZeroU64;
 
 use r2p2::Instant;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::format_1::KEYS_MAX;
 use super::*;

@@ -14,7 +14,7 @@ use serde::de::{
 
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
-use crate::service::codec::DecodeError;
+use crate::service::codec::{DecodeError, Malformed};
 
 pub(crate) fn decode_older<T: DeserializeOwned>(
     bytes: &[u8],
@@ -31,10 +31,14 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     let mut input = postcard::Deserializer::from_bytes(bytes);
     let cursor = mapping.root_cursor(NewVariants::Kept);
     let value = read(&mut input, cursor, seed).map_err(decode_error)?;
-    match input.finalize().map_err(decode_error)? {
+    match input.finalize().map_err(malformed).map_err(decode_error)? {
         [] => Ok(value),
         rest => Err(decode_error(format!("{} bytes are left over", rest.len()))),
     }
+}
+
+fn malformed(error: impl Into<Malformed>) -> Error {
+    Error::custom(error.into())
 }
 
 fn decode_error(why: impl ToString) -> DecodeError {
@@ -77,7 +81,7 @@ fn read<'de, T: DeserializeSeed<'de>>(
     seed: T,
 ) -> Result<T::Value, Error> {
     if cursor.is_identity() {
-        seed.deserialize(input).map_err(Error::custom)
+        seed.deserialize(input).map_err(malformed)
     } else {
         seed.deserialize(Reader { input, cursor })
     }
@@ -90,7 +94,7 @@ struct Reader<'a, 'de> {
 
 impl<'a, 'de> Reader<'a, 'de> {
     fn read_prefix<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
-        T::deserialize(&mut *self.input).map_err(Error::custom)
+        T::deserialize(&mut *self.input).map_err(malformed)
     }
 
     fn into_elements(self, remaining: usize, kind: Kind) -> Elements<'a, 'de> {
@@ -107,7 +111,7 @@ impl<'a, 'de> Reader<'a, 'de> {
 macro_rules! forward {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.input.$method(visitor).map_err(Error::custom)
+            self.input.$method(visitor).map_err(malformed)
         })*
     };
 }

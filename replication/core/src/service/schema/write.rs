@@ -1,5 +1,7 @@
 //! Encodes values in the layout of an older schema, or visits only the tables in that layout.
 
+use std::convert::Infallible;
+
 use serde::ser::{self, Serialize, Serializer};
 
 use super::compare::Cursor;
@@ -30,13 +32,13 @@ pub(crate) fn visit_tables<T: Serialize>(
     value: &T,
     schema: &Schema,
     mapping: &Mapping,
-) -> Result<(), postcard::Error> {
+) -> Result<(), postcard::SerializerError<Infallible, Infallible>> {
     let paths = TablePaths::new(schema);
     let place = Place {
         cursor: mapping.root_cursor(NewVariants::Kept),
         filter: paths.search(Schema::ROOT),
     };
-    crate::service::codec::try_encoded_len(&InOlderLayout { value, place }).map(drop)
+    postcard::serialized_size(&InOlderLayout { value, place }).map(drop)
 }
 
 #[derive(Clone, Copy)]

@@ -25,7 +25,7 @@ use hovercraft_archive::{
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::{ClusterId, LogIndex};
 use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

@@ -14,7 +14,7 @@ use hovercraft_core::snapshot::Opened;
 use hovercraft_core::{LogIndex, NodeId, UnixTime};
 use hovercraft_simulated_disk::SimulatedDisk;
 use hovercraft_storage::backups::Backup;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
@@ -32,7 +32,7 @@ pub(super) fn check_samples(
     history: &History,
     rng: &mut SmallRng,
 ) {
-    for range in history.ranges().choose_multiple(rng, RANGES_MAX) {
+    for range in history.ranges().sample(rng, RANGES_MAX) {
         check_end_time(world, history, range);
 
         for index in [range.last, rng.random_range(range.first..=range.last)] {

@@ -9,7 +9,7 @@ use hovercraft_core::service::{decode, encode};
 use hovercraft_kv::{Request, Response};
 use r2p2::client::Class;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use super::jobs::JobRequest;

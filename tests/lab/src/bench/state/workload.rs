@@ -9,7 +9,7 @@ use hovercraft_commands::output::group_digits;
 use hovercraft_core::service::{decode, encode};
 use hovercraft_kv::{Request, Response};
 use r2p2::client::Class;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::Serialize;
 

@@ -31,12 +31,12 @@ pub struct Args {
 /// Returns the cluster's members. `ports` holds each node's API port followed by its Raft port.
 pub fn members(ports: &[u16]) -> Vec<Node> {
     let address = |port| format!("127.0.0.1:{port}");
-    let member = |(id, ports): (u64, &[u16])| Node {
+    let member = |(id, &[api, raft]): (u64, &[u16; 2])| Node {
         id,
-        addr_api: address(ports[0]),
-        addr_raft: address(ports[1]),
+        addr_api: address(api),
+        addr_raft: address(raft),
     };
-    (1..).zip(ports.chunks_exact(2)).map(member).collect()
+    (1..).zip(ports.as_chunks().0).map(member).collect()
 }
 
 /// Runs a node. For each JSON [`load::Load`] on stdin, runs it with the embedded client and prints

@@ -14,7 +14,7 @@ use prerequisites::sample;
 use r2p2::Instant;
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use simulator::{Party, World, WorldConfig};
 

@@ -8,7 +8,7 @@ use hovercraft_core::Mode;
 use lab::Scenario;
 use prerequisites::sample;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use simulator::registers::Request::Add;
 
 use crate::common::{MS, SECOND, begin_pair, read_pairs_at_once};

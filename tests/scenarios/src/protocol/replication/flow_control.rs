@@ -130,7 +130,7 @@ pub(super) fn miss_a_snapshot(
 
 /// Randomly drops 1% of the datagrams that other nodes send to this one.
 fn lose_some(s: &mut Scenario, id: u16) {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let mut rng = rand::rngs::SmallRng::seed_from_u64(1);
     s.lose("*")
         .to(id)

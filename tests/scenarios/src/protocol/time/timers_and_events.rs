@@ -8,7 +8,7 @@ use hovercraft_core::{ClientId, Mode, UnixTime};
 use r2p2::Instant;
 use r2p2::client::{Class, Outcome};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use simulator::{NetworkConfig, Party};
 
 use super::service::{

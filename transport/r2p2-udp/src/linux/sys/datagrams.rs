@@ -47,7 +47,8 @@ pub(crate) fn receive(
     let mut iovecs = [const { MaybeUninit::<iovec>::uninit() }; RECEIVE_MAX];
     let mut controls = [const { MaybeUninit::<ReceiveControl>::uninit() }; RECEIVE_MAX];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; RECEIVE_MAX];
-    for (i, buffer) in buffer.chunks_exact_mut(BUFFER_LEN).take(count).enumerate() {
+    let (buffers, _) = buffer.as_chunks_mut::<BUFFER_LEN>();
+    for (i, buffer) in buffers.iter_mut().take(count).enumerate() {
         let name = names[i].write(address_to_kernel(Address::NONE));
         let chunk = iovecs[i].write(iovec {
             iov_base: buffer.as_mut_ptr().cast(),

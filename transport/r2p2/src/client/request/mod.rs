@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use rand::Rng;
+use rand::RngExt;
 
 use super::config::ClientConfig;
 use super::congestion::{Claim, Length};
@@ -748,7 +748,7 @@ impl Request {
     }
 
     /// Schedules a retransmission after `wait` plus up to 25 % jitter, unless the role is `Plain`.
-    pub(crate) fn schedule_retry(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
+    pub(crate) fn schedule_retry(&mut self, now: Instant, wait: Duration, rng: &mut impl RngExt) {
         // Use nanoseconds, because dividing a `Duration` is several times slower.
         let wait = wait.as_nanos();
         let jitter = wait / 4 * u128::from(rng.random_range(0..1024_u32)) / 1024;

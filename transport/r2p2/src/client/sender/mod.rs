@@ -7,7 +7,7 @@ mod timers;
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::config::ClientConfig;
 use super::congestion::{Congestion, Length, Sample};

@@ -48,9 +48,9 @@ proptest! {
         let (tree, levels) = tree(&variants);
         let bytes = encode(&tree);
         prop_assert_eq!(encode_request(&tree).is_err(), levels > NESTING_MAX);
-        prop_assert_eq!(&bytes, &postcard::to_allocvec(&tree).unwrap());
+        prop_assert_eq!(&bytes, &postcard::to_vec(&tree).unwrap());
         let expected = if levels > NESTING_MAX {
-            Err(TOO_DEEP)
+            Err(Malformed::TooDeep)
         } else {
             Ok((tree.clone(), &[][..]))
         };
@@ -70,7 +70,7 @@ proptest! {
 fn a_long_chain_does_not_overflow_the_stack() {
     assert_eq!(
         message_limits().decode::<Tree>(&vec![1; 1 << 20]),
-        Err(TOO_DEEP)
+        Err(Malformed::TooDeep)
     );
 }
 
@@ -83,7 +83,7 @@ type Mixed = (
 proptest! {
     #[test]
     fn every_kind_of_value_has_the_bytes_that_postcard_gives_it(value: Mixed) {
-        let bytes = postcard::to_allocvec(&value).unwrap();
+        let bytes = postcard::to_vec(&value).unwrap();
         prop_assert_eq!(&encode_request(&value).unwrap(), &bytes);
         prop_assert_eq!(&encode(&decode_message::<Mixed>(&bytes).unwrap()), &bytes);
         prop_assert!(decode::<Mixed>(&bytes[..bytes.len() - 1]).is_err());

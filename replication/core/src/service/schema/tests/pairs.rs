@@ -9,7 +9,7 @@ use std::fmt;
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::de::{DeserializeSeed, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
 use serde::ser::{SerializeStruct, SerializeTuple};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -132,7 +132,7 @@ impl Type {
     fn draw(rng: &mut SmallRng, depth: u32) -> Self {
         let part = |rng: &mut SmallRng| Self::draw(rng, depth - 1);
         let named = |rng: &mut SmallRng| {
-            let names: Vec<_> = NAMES.choose_multiple(rng, 3).copied().collect();
+            let names: Vec<_> = NAMES.sample(rng, 3).copied().collect();
             names[..rng.random_range(1..=3)]
                 .iter()
                 .map(|name| (*name, part(rng), rng.random()))

@@ -72,9 +72,7 @@ fn descriptor<S: Service>(_: &S) -> Descriptor {
 }
 
 fn hash_of_full_walk(state: &impl Serialize) -> u64 {
-    scope::inspect(|| postcard::to_allocvec(state))
-        .unwrap()
-        .hash
+    scope::inspect(|| postcard::to_vec(state)).unwrap().hash
 }
 
 /// Returns the table hash, and how many [`Large`] values were serialized for it.

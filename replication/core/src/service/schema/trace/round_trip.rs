@@ -9,7 +9,7 @@ use super::samples::Style;
 use super::tracer::{Goal, Tracer};
 use crate::panics::catch;
 use crate::service::Message;
-use crate::service::codec::{Encoding, Fault, Misnamed, try_decode_prefix};
+use crate::service::codec::{Encoding, Fault, Malformed, Misnamed, try_decode_prefix};
 use crate::service::schema::Schema;
 
 /// Returns the first flaw of `T`, or fails with a fatal one. `flaw` is one that was found in the
@@ -99,7 +99,7 @@ fn fatal_flaw_in<T: Message>(sample: &T, place: &str) -> Option<String> {
             Err(_) => return None,
         };
         match try_decode_prefix::<T>(&bytes) {
-            Ok((_, [])) | Err(postcard::Error::SerdeDeCustom) => None,
+            Ok((_, [])) | Err(Malformed::Refused) => None,
             Ok((_, rest)) => Some(format!("{} bytes are left over", rest.len())),
             Err(error) => Some(error.to_string()),
         }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::super::BUDGET_DEFAULT;
 use super::super::*;
