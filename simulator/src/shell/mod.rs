@@ -323,13 +323,14 @@ fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<P
 }
 
 fn save_page(html: &str) -> Option<PathBuf> {
-    // Test binaries are in `<target>/<profile>/deps`.
+    // Test binaries are in `<target>/<profile>/build/<package>/<hash>/out`.
     let binary = std::env::current_exe().ok();
     let target = binary.as_deref().and_then(|binary| {
-        let directory = binary
-            .parent()
-            .filter(|directory| directory.ends_with("deps"))?;
-        directory.parent()?.parent()
+        let build = binary
+            .ancestors()
+            .nth(4)
+            .filter(|it| it.ends_with("build"))?;
+        build.parent()?.parent()
     });
     let directory = target.map_or_else(std::env::temp_dir, |target| target.join("simulator"));
     let name = test_name()

@@ -39,13 +39,15 @@ pub fn root() -> PathBuf {
 pub fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
-        // Tests live in <target>/<profile>/deps, and `chaos` in <target>/<profile>.
+        // Tests live in <target>/<profile>/build/<package>/<hash>/out, and `chaos` in
+        // <target>/<profile>.
         let current = std::env::current_exe().expect("the path of this executable is known");
         let folder = current.parent().expect("an executable is in a directory");
-        let profile = if folder.file_name() == Some(OsStr::new("deps")) {
+        let profile = if folder.file_name() == Some(OsStr::new("out")) {
             folder
-                .parent()
-                .expect("cargo puts tests into <profile>/deps")
+                .ancestors()
+                .nth(4)
+                .expect("a test is below its profile")
         } else {
             // Unlike `cargo test`, `cargo run --bin chaos` doesn't build the other binaries.
             build_program(folder);
