@@ -217,7 +217,7 @@ fn append_one(mut bytes: &[u8], out: &mut Vec<u8>) {
         let line = text
             .iter()
             .map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte });
-        out.extend(*b"-".into_iter().chain(line).chain(*b"\r\n"));
+        out.extend((*b"-").into_iter().chain(line).chain(*b"\r\n"));
     } else if read::reply(&mut bytes, out, usize::MAX).is_err() || !bytes.is_empty() {
         out.truncate(before);
         out.extend(write::error(MALFORMED_REPLY));
