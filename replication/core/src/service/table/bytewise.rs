@@ -1,4 +1,3 @@
-use std::collections::VecDeque;
 use std::fmt;
 use std::iter::Take;
 use std::ops::{Bound, Deref, RangeBounds};
@@ -10,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::file::FileReader;
 use super::layers::{Discarded, Layers};
-use super::page::ReadAhead;
+use super::page::{ReadAhead, Row, Rows};
 use super::scope::{self, Deserialized};
 use super::{Meter, Scan, undo};
 use crate::service::read_view::{is_taking_view, record_refusal};
@@ -247,8 +246,8 @@ impl ByteTable {
         Pairs {
             table: self,
             unread: Some((start, end)),
-            front: VecDeque::new(),
-            back: VecDeque::new(),
+            front: Rows::default(),
+            back: Rows::default(),
             read_ahead: ReadAhead::new(),
         }
     }
@@ -378,15 +377,17 @@ pub(super) enum Keep {
 }
 
 /// A double-ended iterator over the rows of a [`ByteTable`], in key order.
+///
+/// The keys and values of up to 256 rows share one allocation, so copy those that you keep.
 #[derive(Debug)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Pairs<'a> {
     table: &'a ByteTable,
     /// The range between `front` and `back`, or `None` once it is exhausted.
     unread: Option<(KeyBound, KeyBound)>,
-    front: VecDeque<(Bytes, Bytes)>,
+    front: Rows,
     /// In descending order.
-    back: VecDeque<(Bytes, Bytes)>,
+    back: Rows,
     read_ahead: ReadAhead,
 }
 
@@ -413,8 +414,9 @@ impl Pairs<'_> {
             Keep::Before => other < key,
             Keep::After => other > key,
         };
-        self.front.retain(|(other, _)| is_kept(other));
-        self.back.retain(|(other, _)| is_kept(other));
+        for Rows { bytes, rows } in [&mut self.front, &mut self.back] {
+            rows.retain(|row| is_kept(row.key(bytes)));
+        }
 
         let Some((start, end)) = &mut self.unread else {
             return;
@@ -430,27 +432,61 @@ impl Pairs<'_> {
         }
     }
 
-    pub(super) fn peek_from(&mut self, is_reversed: bool) -> Option<Bytes> {
-        let (key, value) = self.next_from(is_reversed)?;
-        let buffer = if is_reversed {
-            &mut self.back
+    /// Returns the next key in the given direction, after a call of [`fill`](Self::fill).
+    pub(super) fn peek_from(&self, is_reversed: bool) -> Option<&[u8]> {
+        let (near, far) = if is_reversed {
+            (&self.back, &self.front)
         } else {
-            &mut self.front
+            (&self.front, &self.back)
         };
-        buffer.push_front((key.clone(), value));
-        Some(key)
+        match near.rows.front() {
+            Some(row) => Some(row.key(&near.bytes)),
+            None => Some(far.rows.back()?.key(&far.bytes)),
+        }
     }
 
-    /// Returns the next row in the given direction, reading another page from the table if
-    /// necessary.
-    pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
-        let (buffer, opposite_buffer) = if is_reversed {
+    /// Returns the next row in the given direction, with the page that it is in.
+    #[inline]
+    pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Row, &Bytes)> {
+        self.fill(is_reversed);
+        let (near, far) = if is_reversed {
             (&mut self.back, &mut self.front)
         } else {
             (&mut self.front, &mut self.back)
         };
 
-        while buffer.is_empty() {
+        // Once the range has been read, any remaining rows are buffered at the opposite end.
+        match near.rows.pop_front() {
+            Some(row) => Some((row, &near.bytes)),
+            None => Some((far.rows.pop_back()?, &far.bytes)),
+        }
+    }
+
+    fn next_shared(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
+        let (row, page) = self.next_from(is_reversed)?;
+        Some((
+            page.slice_ref(row.key(page)),
+            page.slice_ref(row.value(page)),
+        ))
+    }
+
+    /// Reads another page from the table, if no row is buffered in the given direction.
+    #[inline]
+    pub(super) fn fill(&mut self, is_reversed: bool) {
+        let near = if is_reversed { &self.back } else { &self.front };
+        if near.rows.is_empty() {
+            self.read_page(is_reversed);
+        }
+    }
+
+    fn read_page(&mut self, is_reversed: bool) {
+        let buffer = if is_reversed {
+            &mut self.back
+        } else {
+            &mut self.front
+        };
+
+        while buffer.rows.is_empty() {
             let Some((start, end)) = self.unread.take() else {
                 break;
             };
@@ -476,12 +512,9 @@ impl Pairs<'_> {
                     (resume_at, end)
                 });
             }
-            *buffer = page.into_rows().into();
-            self.read_ahead.advance(buffer.len());
+            *buffer = page.into_rows();
+            self.read_ahead.advance(buffer.rows.len());
         }
-
-        // Once the range has been read, any remaining rows are buffered at the opposite end.
-        buffer.pop_front().or_else(|| opposite_buffer.pop_back())
     }
 }
 
@@ -503,12 +536,12 @@ impl Iterator for Pairs<'_> {
     type Item = (Bytes, Bytes);
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.next_from(false)
+        self.next_shared(false)
     }
 }
 
 impl DoubleEndedIterator for Pairs<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.next_from(true)
+        self.next_shared(true)
     }
 }

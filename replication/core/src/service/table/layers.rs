@@ -366,7 +366,6 @@ impl Layers {
 
     /// Scans the file merged with the in-memory layers, until `callback` breaks.
     fn visit(&self, scan: Scan<'_>, callback: &mut KeyCallback<'_>) -> ControlFlow<()> {
-        let mut changes = self.newest_changes(scan).peekable();
         let mut buffer = Vec::new();
         let mut visit_change =
             |callback: &mut KeyCallback<'_>, (key, value): (&Key, &Option<Value>)| {
@@ -374,6 +373,14 @@ impl Layers {
                 callback(&buffer, value.as_ref().map(|value| &value.bytes[..]))
             };
 
+        // A table in memory usually has one layer, which needs no merging.
+        if let ([layer], None) = (&self.layers[..], self.base_for_read()) {
+            let keys = (scan.keys.0.map(Key::new), scan.keys.1.map(Key::new));
+            let mut changes = scan.in_scan_order(layer.range(keys));
+            return changes.try_for_each(|change| visit_change(callback, change));
+        }
+
+        let mut changes = self.newest_changes(scan).peekable();
         if let Some(base) = self.base_for_read() {
             // Visit the changes that precede a stored row, and then the row or the change that
             // overrides it.

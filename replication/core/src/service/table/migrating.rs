@@ -77,7 +77,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
                 break;
             };
             batch_bytes += key.len() + row_len;
-            batch.push((key, row));
+            batch.push((key.to_vec(), row));
         }
 
         for (key, row) in batch {
@@ -86,7 +86,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
             // Inside a transaction, leave `last` alone: a rollback would restore the row but not
             // this field, and the row would be skipped.
             if !guard!("migration-step-in-transaction", undo::is_recording()) {
-                self.last = Some(key.into());
+                self.last = Some(key);
             }
         }
     }

@@ -1,3 +1,4 @@
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -13,6 +14,9 @@ const PAGE_MIN: usize = 4;
 /// Pages grow quickly because each one costs a seek in every run on disk.
 const PAGE_GROWTH: usize = 4;
 const PAGE_MAX: usize = 256;
+
+/// Limits the guess at a page's size, because the range may end after its first row.
+const RESERVED_BYTES_MAX: usize = 64 << 10;
 
 /// Sizes the pages of one range: to fit the rows that the caller expects, or else by guessing.
 #[derive(Debug)]
@@ -56,9 +60,10 @@ impl ReadAhead {
 /// of tombstones.
 #[derive(Debug)]
 pub(super) struct Page {
-    rows: Vec<(Bytes, Bytes)>,
+    /// Each row's key, followed by its value.
+    bytes: Vec<u8>,
+    rows: Vec<Row>,
     rows_max: usize,
-    bytes: usize,
     bytes_max: usize,
     /// Whether the range may have more rows.
     is_truncated: bool,
@@ -72,7 +77,7 @@ impl Page {
         Self {
             rows: Vec::new(),
             rows_max,
-            bytes: 0,
+            bytes: Vec::new(),
             bytes_max: rows_max * BYTES_PER_ROW_MAX,
             is_truncated: false,
             trailing_tombstones: 0,
@@ -85,12 +90,23 @@ impl Page {
     pub(super) fn visit(&mut self, key: &[u8], value: Option<&[u8]>) -> ControlFlow<()> {
         match value {
             Some(value) => {
-                self.rows
-                    .push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-                self.bytes += key.len() + value.len();
+                let start = self.bytes.len();
+                if self.rows.is_empty() {
+                    // The rows of a table tend to have similar sizes.
+                    let len = (key.len() + value.len()) * self.rows_max;
+                    self.bytes.reserve(len.min(RESERVED_BYTES_MAX));
+                    self.rows.reserve(self.rows_max);
+                }
+                self.bytes.extend_from_slice(key);
+                self.bytes.extend_from_slice(value);
+                self.rows.push(Row {
+                    start,
+                    key_end: start + key.len(),
+                    end: self.bytes.len(),
+                });
                 self.trailing_tombstones = 0;
                 self.is_truncated =
-                    self.rows.len() >= self.rows_max || self.bytes >= self.bytes_max;
+                    self.rows.len() >= self.rows_max || self.bytes.len() >= self.bytes_max;
             }
             None if self.rows.is_empty() => {
                 self.leading_tombstones += 1;
@@ -124,10 +140,40 @@ impl Page {
         if !self.is_truncated {
             return None;
         }
-        self.rows.last().map(|(key, _)| &key[..])
+        self.rows.last().map(|row| row.key(&self.bytes))
     }
 
-    pub(super) fn into_rows(self) -> Vec<(Bytes, Bytes)> {
-        self.rows
+    pub(super) fn into_rows(self) -> Rows {
+        Rows {
+            bytes: self.bytes.into(),
+            rows: self.rows.into(),
+        }
     }
+}
+
+/// Where a row lies in its page.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Row {
+    start: usize,
+    key_end: usize,
+    end: usize,
+}
+
+impl Row {
+    #[inline]
+    pub(super) fn key(self, page: &[u8]) -> &[u8] {
+        &page[self.start..self.key_end]
+    }
+
+    #[inline]
+    pub(super) fn value(self, page: &[u8]) -> &[u8] {
+        &page[self.key_end..self.end]
+    }
+}
+
+/// The rows of a page that haven't been consumed yet, in the order of its scan.
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    pub(super) bytes: Bytes,
+    pub(super) rows: VecDeque<Row>,
 }

@@ -2,8 +2,6 @@ use std::fmt;
 use std::iter::Take;
 use std::marker::PhantomData;
 
-use bytes::Bytes;
-
 use super::Pairs;
 use super::bytewise::Keep;
 use super::key_codec::{decode_key, encode_key};
@@ -131,22 +129,38 @@ impl<'a, K: Message, V> Range<'a, K, V> {
     }
 
     /// Returns the next row's encoded key, encoded length and decoded value.
-    pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, usize, V)> {
+    #[inline]
+    pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(&[u8], usize, V)> {
         let source = if self.others.is_empty() {
             &mut self.first
         } else {
-            let heads = self
-                .sources()
-                .filter_map(|source| Some((source.pairs.peek_from(is_reversed)?, source)));
-            let (_, source) = heads.reduce(|best, other| {
-                let is_other_first = (best.0 < other.0) == is_reversed;
-                if is_other_first { other } else { best }
-            })?;
-            source
+            self.next_source(is_reversed)?
         };
 
-        let (key, row) = source.pairs.next_from(is_reversed)?;
-        Some((key, row.len(), (source.decode)(&row, source.mapping)))
+        let (row, page) = source.pairs.next_from(is_reversed)?;
+        let value = row.value(page);
+        Some((
+            row.key(page),
+            value.len(),
+            (source.decode)(value, source.mapping),
+        ))
+    }
+
+    fn next_source(&mut self, is_reversed: bool) -> Option<&mut Source<'a, V>> {
+        self.sources()
+            .filter_map(|source| {
+                source.pairs.fill(is_reversed);
+                source
+                    .pairs
+                    .peek_from(is_reversed)
+                    .is_some()
+                    .then_some(source)
+            })
+            .reduce(|best, other| {
+                let is_less =
+                    best.pairs.peek_from(is_reversed) < other.pairs.peek_from(is_reversed);
+                if is_less == is_reversed { other } else { best }
+            })
     }
 }
 
@@ -155,14 +169,14 @@ impl<K: Message, V> Iterator for Range<'_, K, V> {
 
     fn next(&mut self) -> Option<(K, V)> {
         self.next_from(false)
-            .map(|(key, _, row)| (decode_key(&key), row))
+            .map(|(key, _, row)| (decode_key(key), row))
     }
 }
 
 impl<K: Message, V> DoubleEndedIterator for Range<'_, K, V> {
     fn next_back(&mut self) -> Option<(K, V)> {
         self.next_from(true)
-            .map(|(key, _, row)| (decode_key(&key), row))
+            .map(|(key, _, row)| (decode_key(key), row))
     }
 }
 
