@@ -234,6 +234,9 @@ pub struct SnapshotLimits {
     /// Upper bound on the unsaved table bytes that trigger a checkpoint. Up to four times as much
     /// may be in memory.
     pub checkpoint_bytes_max: usize,
+    /// How long after a checkpoint the WAL may grow by several intervals before the next one.
+    /// With zero, a checkpoint is never postponed for any reason.
+    pub checkpoint_patience: Duration,
     /// Unsaved WAL bytes at which execution stalls for a running snapshot. For checkpoints it is an
     /// eighth of this, because the tables need the rest of the disk.
     pub unsaved_wal_max: u64,
@@ -257,7 +260,7 @@ pub struct SnapshotLimits {
 impl SnapshotLimits {
     // Checkpoints are due this much sooner than snapshots: by default, after 16 MiB or 62,500
     // entries.
-    const CHECKPOINT_BYTES_RATIO: usize = 32;
+    pub(crate) const CHECKPOINT_BYTES_RATIO: usize = 32;
     const CHECKPOINT_ENTRIES_RATIO: u64 = 128;
 
     pub(crate) fn for_checkpoints(self) -> Self {
@@ -286,12 +289,14 @@ impl SnapshotLimits {
         }
     }
 
-    /// Sets the thresholds so that a checkpoint is due after `bytes` or `entries`.
+    /// Sets the thresholds so that a checkpoint's interval is `bytes` or `entries`, and lets none
+    /// wait for longer.
     #[must_use]
     pub fn with_checkpoints_after(self, bytes: usize, entries: u64) -> Self {
         Self {
             after_bytes: bytes * Self::CHECKPOINT_BYTES_RATIO,
             after_entries: entries * Self::CHECKPOINT_ENTRIES_RATIO,
+            checkpoint_patience: Duration::ZERO,
             ..self
         }
     }
@@ -303,6 +308,7 @@ impl Default for SnapshotLimits {
             after_bytes: 512 << 20,
             after_entries: 8_000_000,
             checkpoint_bytes_max: usize::MAX,
+            checkpoint_patience: Duration::from_secs(4),
             unsaved_wal_max: u64::MAX,
             wal_retained_min: 0,
             chunks_in_flight_max: 1024,

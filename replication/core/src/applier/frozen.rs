@@ -111,7 +111,11 @@ impl Frozen {
     ) -> Result<SnapshotStoreEvent, StorageError> {
         let StoreVersion { growth, generation } = self.store_version;
         match store.commit(wanted, generation, |to| self.write_without_tables(to)) {
-            Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
+            Ok(Some((info, state_len))) => Ok(SnapshotStoreEvent::Saved {
+                info,
+                growth,
+                state_len,
+            }),
             Ok(None) => Ok(SnapshotStoreEvent::NotSaved(None)),
             Err(error) => SnapshotStoreEvent::from_save_error(error),
         }

@@ -680,7 +680,9 @@ impl Node {
     /// which accompanies the applied index.
     pub fn handle_apply_report(&mut self, report: ApplyReport) {
         let parts = &mut self.parts;
-        parts.snapshots.handle_table_growth(report.table_growth);
+        parts
+            .snapshots
+            .handle_table_growth(report.table_growth, report.table_usage);
         parts.execution.backlog_mut().set_cold(report.is_cold);
         parts.intake.quota_mut().set_used(report.table_usage);
 

@@ -95,6 +95,8 @@ pub enum SnapshotStoreEvent {
         /// A checkpoint's [`table_growth`](crate::applier::ApplyReport::table_growth), or 0 for a
         /// snapshot.
         growth: u64,
+        /// The size of a checkpoint's state outside tables in bytes, or 0 for a snapshot.
+        state_len: u64,
     },
     /// The save failed and left nothing behind. The error is `None` if the service had panicked or
     /// a snapshot has since replaced the state.
@@ -189,7 +191,11 @@ pub fn save_snapshot(
     state: Box<dyn SnapshotView>,
 ) -> Result<SnapshotStoreEvent, StorageError> {
     match snapshot_store.put(wanted.index, wanted.term, &wanted.meta, state) {
-        Ok(info) => Ok(SnapshotStoreEvent::Saved { info, growth: 0 }),
+        Ok(info) => Ok(SnapshotStoreEvent::Saved {
+            info,
+            growth: 0,
+            state_len: 0,
+        }),
         Err(error) => SnapshotStoreEvent::from_save_error(error),
     }
 }

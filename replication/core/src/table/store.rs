@@ -184,7 +184,7 @@ impl Store {
 
 impl Store {
     /// Writes a checkpoint and blocks until it's synced, or returns `None` if `generation` is
-    /// stale.
+    /// stale. Also returns the size of the state outside the tables.
     ///
     /// `write_rest` serializes the state outside the tables, and returns frozen copies of the
     /// tables.
@@ -193,7 +193,7 @@ impl Store {
         wanted: &SnapshotRequest,
         generation: u64,
         write_rest: impl FnOnce(&mut dyn Write) -> io::Result<Vec<Image>>,
-    ) -> Result<Option<SnapshotInfo>, StorageError> {
+    ) -> Result<Option<(SnapshotInfo, u64)>, StorageError> {
         self.check()?;
         let _committing = lock(&self.commit_lock);
         if self.generation() != generation {
@@ -269,7 +269,7 @@ impl Store {
         self.set_current_checkpoint(&saved, tables.collect());
 
         self.remove_leftovers()?;
-        Ok(Some(saved.record().info()))
+        Ok(Some((saved.record().info(), saved.record().state_len())))
     }
 
     /// Also makes `file` the live file.

@@ -34,6 +34,10 @@ impl Tables {
 
     pub(super) fn configure(self, limits: &mut SnapshotLimits) {
         *limits = limits.with_checkpoints_after(self.after_bytes, self.after_entries);
+        // Half of the runs postpone checkpoints, briefly enough that they still see many.
+        if self.after_entries.is_multiple_of(2) {
+            limits.checkpoint_patience = std::time::Duration::from_millis(200);
+        }
     }
 }
 

@@ -22,8 +22,14 @@ pub(crate) fn handle_event(parts: &mut Parts, event: SnapshotStoreEvent) {
     let cx = context!(parts);
     match event {
         SnapshotStoreEvent::Saving(bytes) => parts.snapshots.handle_saving(bytes),
-        SnapshotStoreEvent::Saved { info, growth } => {
-            parts.snapshots.handle_saved(now, info, growth, cx.out);
+        SnapshotStoreEvent::Saved {
+            info,
+            growth,
+            state_len,
+        } => {
+            parts
+                .snapshots
+                .handle_saved(now, info, growth, state_len, cx.out);
             parts.snapshots.remove_unused(now, execution, cx.out);
         }
         SnapshotStoreEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error, cx.out),

@@ -20,8 +20,8 @@ const POINTS_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Growth {
-    bytes: u64,
-    entries: u64,
+    pub(crate) bytes: u64,
+    pub(crate) entries: u64,
 }
 
 impl Growth {

@@ -10,6 +10,7 @@ mod catalog;
 mod disk;
 mod meta;
 mod pacer;
+mod schedule;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -25,6 +26,7 @@ use self::catalog::{Catalog, PinOwner, SNAPSHOTS_MAX};
 use self::disk::Disk;
 use self::meta::SESSIONLESS_MAX;
 use self::pacer::Pacer;
+use self::schedule::{Schedule, Unsaved};
 use crate::admin::{AdminReply, ChunkReport, RefusalReason};
 use crate::applier::Work;
 use crate::config::{NodeConfig, SnapshotLimits};
@@ -57,7 +59,7 @@ const UNFINISHED_BACKUP_PIN_PERIODS: u32 = 10;
 #[derive(Debug)]
 pub(super) struct Snapshots {
     config: Arc<NodeConfig>,
-    checkpoint_limits: SnapshotLimits,
+    schedule: Schedule,
     state: State,
     /// Indexes that a snapshot must cover. The highest alone isn't enough, because a peer may need
     /// an earlier snapshot before it can help commit that index.
@@ -116,7 +118,7 @@ impl Snapshots {
 
         Self {
             config: Arc::clone(config),
-            checkpoint_limits,
+            schedule: Schedule::new(checkpoint_limits),
             state: State::Suspended,
             requested_indexes: BTreeSet::new(),
             export: None,
@@ -336,8 +338,17 @@ impl Snapshots {
             return true;
         }
 
-        let has_grown =
-            self.is_wal_compaction_due() || (has_tables && self.pacer.is_checkpoint_due(now));
+        let has_grown = if has_tables {
+            let unsaved = Unsaved {
+                wal: self.wal.unsaved(),
+                changes: self.pacer.unsaved_bytes(),
+                age: self.pacer.age(now),
+            };
+            self.schedule
+                .is_due(unsaved, || self.disk.shortfall_for_readers() > 0)
+        } else {
+            self.is_wal_compaction_due()
+        };
         // After an upgrade, a restart must not depend on the previous version.
         let is_upgraded =
             unsaved.contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
@@ -354,7 +365,7 @@ impl Snapshots {
 
     fn limits(&self) -> &SnapshotLimits {
         if self.has_tables() {
-            &self.checkpoint_limits
+            self.schedule.limits()
         } else {
             &self.config.limits.snapshots
         }
@@ -405,15 +416,17 @@ impl Snapshots {
         now: Instant,
         info: SnapshotInfo,
         growth: u64,
+        state_len: u64,
         out: &mut Outbox,
     ) {
         if let State::Saving { covered, .. } = self.state {
-            self.wal.mark_saved(covered, &self.checkpoint_limits);
+            self.wal.mark_saved(covered, self.schedule.limits());
             self.state = State::Idle;
         }
         if info.is_checkpoint() {
             out.counters_mut().checkpoints_saved += 1;
             self.pacer.finish(now, growth);
+            self.schedule.set_state_bytes(state_len);
             self.wal.record_checkpoint();
         } else {
             self.record_taken(info, out);
@@ -472,9 +485,10 @@ impl Snapshots {
         }
     }
 
-    pub(super) fn handle_table_growth(&mut self, growth: u64) {
+    pub(super) fn handle_table_growth(&mut self, growth: u64, usage: u64) {
         if self.config.durable {
             self.pacer.set_growth(growth);
+            self.schedule.set_table_bytes(usage);
         }
     }
 
@@ -614,7 +628,7 @@ impl Snapshots {
 
     pub(super) fn handle_log_replaced(&mut self) {
         self.wal
-            .mark_saved(self.wal.unsaved(), &self.checkpoint_limits);
+            .mark_saved(self.wal.unsaved(), self.schedule.limits());
     }
 
     /// Arranges for a saved state to replace the damaged WAL up to `last`. Returns `true` if the

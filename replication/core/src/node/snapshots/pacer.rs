@@ -7,10 +7,8 @@ use r2p2::Instant;
 
 use crate::id::LogIndex;
 
-/// Limit on unsaved changes, as a multiple of the checkpoint threshold.
+/// Limit on unsaved changes, in intervals.
 const UNSAVED_LIMIT_FACTOR: u64 = 4;
-/// Checkpoint at least this often, because deleted rows occupy disk space until then.
-const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The window while nothing is known about the changes per entry.
 const INITIAL_WINDOW: u64 = 32;
@@ -32,7 +30,7 @@ const DURATION_MARGIN_S: f64 = 0.01;
 /// applier therefore gets only a *window* of entries, whose changes should fit in one checkpoint.
 #[derive(Debug)]
 pub(super) struct Pacer {
-    /// Bytes of changes that trigger a checkpoint.
+    /// One [interval](super::schedule) of changes, in bytes.
     threshold: u64,
     /// The applier's latest [`table_growth`](crate::applier::ApplyReport::table_growth).
     growth: u64,
@@ -73,9 +71,9 @@ impl Pacer {
         self.unsaved_bytes() > 0
     }
 
-    pub(super) fn is_checkpoint_due(&self, now: Instant) -> bool {
-        self.unsaved_bytes() >= self.threshold
-            || now >= self.save_started_at + CHECKPOINT_INTERVAL_MAX
+    /// The time since the last checkpoint started.
+    pub(super) fn age(&self, now: Instant) -> Duration {
+        now.since(self.save_started_at)
     }
 
     pub(super) fn is_at_limit(&self) -> bool {
@@ -132,7 +130,7 @@ impl Pacer {
         self.last_duration = now.since(self.save_started_at);
     }
 
-    fn unsaved_bytes(&self) -> u64 {
+    pub(super) fn unsaved_bytes(&self) -> u64 {
         self.growth - self.saved_growth
     }
 }
@@ -157,8 +155,8 @@ mod tests {
         }
 
         pacer.finish(at(40), 300);
-        assert!(!pacer.is_at_limit() && !pacer.is_checkpoint_due(at(59_999)));
-        assert!(pacer.is_checkpoint_due(at(60_000)));
+        assert!(!pacer.is_at_limit());
+        assert_eq!(pacer.unsaved_bytes(), 26);
     }
 
     #[test]

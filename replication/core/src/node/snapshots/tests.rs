@@ -117,7 +117,9 @@ fn the_wal_is_compacted_once_and_only_after_the_store_has_the_snapshot() {
     let mut parts = executed(3);
     assert!(saves(&mut parts, START));
     assert_eq!(compaction(&mut parts, 3), None);
-    parts.snapshots.handle_saved(START, INFO, 0, &mut parts.out);
+    parts
+        .snapshots
+        .handle_saved(START, INFO, 0, 0, &mut parts.out);
     assert_eq!(
         [2, 3, 3].map(|persisted| compaction(&mut parts, persisted)),
         [None, Some((3, 1)), None]
@@ -247,7 +249,7 @@ fn the_size_of_an_old_snapshot_never_keeps_the_wal_from_being_freed() {
 #[test]
 fn a_checkpoint_starts_at_the_floor_and_the_node_stops_below_it() {
     let mut parts = executed(3);
-    parts.snapshots.handle_table_growth(1);
+    parts.snapshots.handle_table_growth(1, 0);
     measure(&mut parts, DISK.floor());
     assert!(saves(&mut parts, START));
 
