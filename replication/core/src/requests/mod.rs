@@ -4,3 +4,4 @@ pub mod fetcher;
 pub mod repliers;
 pub mod sessionless_dedup;
 pub mod unordered;
+mod usual_delay;

@@ -17,12 +17,17 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
+use super::usual_delay::UsualDelay;
 use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
 
 /// Initial and minimum size of a queue's adaptive bound, unless B or the work limit is lower. A
 /// bundle's writes count once towards it, since all nodes execute them anyway.
 pub const QUEUE_MIN: usize = 32;
+
+/// Weight up to which a queue counts as short, so that its commits show the [`UsualDelay`]. It's
+/// above the minimum, because a bound that noise keeps shrinking hovers just over that.
+const SHORT_WEIGHT_MAX: usize = 2 * QUEUE_MIN;
 
 /// Execution time that one node's queue may hold, on top of the commit latency.
 const WORK_MAX: Duration = Duration::from_millis(50);
@@ -88,6 +93,7 @@ struct Queue {
     commit_delay: PathDelay,
     /// Delay from commit to the node's applied report.
     report_delay: PathDelay,
+    usual_commit_delay: UsualDelay,
     /// Whether the last sample's report delay exceeded [`WORK_MAX`].
     is_late: bool,
 }
@@ -105,6 +111,8 @@ struct Sample {
     index: LogIndex,
     ordered_at: Option<Instant>,
     committed_at: Option<Instant>,
+    /// The queue's highest weight since the entry was ordered.
+    weight_max: usize,
 }
 
 impl Queue {
@@ -129,6 +137,7 @@ impl Queue {
             applied_since_sample: 0,
             commit_delay: PathDelay::default(),
             report_delay: PathDelay::default(),
+            usual_commit_delay: UsualDelay::default(),
             is_late: false,
         }
     }
@@ -157,6 +166,7 @@ impl Queue {
             return;
         };
         let ordered_at = *sample.ordered_at.get_or_insert(now);
+        sample.weight_max = sample.weight_max.max(self.weight);
         if self.operations >= self.bound {
             // Called for its side effect, which tells the window that it's fully used.
             self.window.admits(now, self.operations, 1);
@@ -168,20 +178,23 @@ impl Queue {
             return;
         }
 
-        // An entry may have to wait for a running fsync before its own starts, so delays of up to
-        // twice the base delay count as the base delay.
         let committed_at = sample.committed_at.unwrap_or(now);
-        let raw_delay = committed_at.since(ordered_at);
-        let base = self.commit_delay.base().unwrap_or_default();
-        let to_commit = if raw_delay <= base {
-            raw_delay
-        } else {
-            (raw_delay - base).max(base)
-        };
+        let to_commit = committed_at.since(ordered_at);
         let to_report = now.since(committed_at);
+        self.usual_commit_delay
+            .observe(to_commit, sample.weight_max <= SHORT_WEIGHT_MAX);
 
-        let commit_queueing = Queueing::observe(&mut self.commit_delay, now, to_commit);
-        let report_queueing = Queueing::observe(&mut self.report_delay, now, to_report);
+        // An entry may have to wait for a running sync before its own starts, and the replier's
+        // disk may be out of step with the majority's. A smaller bound would shorten neither wait,
+        // since one sync covers all waiting entries. So each delay may exceed its base by as long
+        // as a commit usually takes.
+        let allowance = self.usual_commit_delay.get();
+        let observe = |path: &mut PathDelay, delay: Duration| {
+            let base = path.base().map_or(delay, |base| base.min(delay));
+            Queueing::observe(path, now, delay.saturating_sub(allowance).max(base))
+        };
+        let commit_queueing = observe(&mut self.commit_delay, to_commit);
+        let report_queueing = observe(&mut self.report_delay, to_report);
         self.is_late = to_report > WORK_MAX;
 
         let in_flight = InFlight {
@@ -370,6 +383,7 @@ impl Repliers {
             index,
             ordered_at: None,
             committed_at: None,
+            weight_max: 0,
         });
     }
 

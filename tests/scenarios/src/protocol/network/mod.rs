@@ -4,6 +4,7 @@ mod backlogs;
 mod capacity;
 mod congestion;
 mod gateway;
+mod group_commit;
 mod multicast;
 mod nat_and_mtu;
 mod overload;
