@@ -203,10 +203,10 @@ pub enum Threads {
     /// [`Threads::Two`] on a machine with at least four cores, otherwise [`Threads::One`].
     #[default]
     Auto,
-    /// A single thread, which avoids a hand-off and suits operations that take microseconds. A
-    /// durable node with tables still uses two, and so does any node once a read has been slow.
+    /// A single thread, which avoids a hand-off and suits operations that take microseconds.
+    /// During a slow operation, a spare thread takes over the network.
     One,
-    /// Separate threads, so that slow operations don't delay heartbeats.
+    /// Separate threads, so that a busy service has a core to itself.
     Two,
 }
 

@@ -51,7 +51,7 @@ fn writes_run_during_a_backlog_and_each_timer_fires_once_although_the_leader_die
 
 /// The first 16 timers of each term outlast the election timeout.
 #[test]
-fn slow_timers_move_the_service_off_the_network_thread() {
+fn a_spare_thread_takes_over_the_network_from_slow_timers() {
     let mut config = local_config(3);
     config.threads = Threads::One;
     config.client.operation_timeout_ms = HANG.as_millis() as u64;
@@ -65,6 +65,7 @@ fn slow_timers_move_the_service_off_the_network_thread() {
     until("all timers have fired", || {
         client.call(&(0, 30)).unwrap().fired == 40
     });
-    let logs = [1, 2, 3].map(|id| nodes.log(id)).concat();
-    assert!(logs.contains("blocked the network thread"), "{logs}");
+    until("each node has had a takeover", || {
+        (1..=3).all(|id| nodes.counter(id, "runtime.takeovers") > 0)
+    });
 }

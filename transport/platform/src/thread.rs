@@ -83,12 +83,6 @@ pub fn own_cpu_time() -> Duration {
     crate::read_clock(libc::CLOCK_THREAD_CPUTIME_ID)
 }
 
-/// Returns the total time that the calling thread has waited for a CPU, if the system reports it.
-pub fn own_cpu_wait() -> Option<Duration> {
-    prefer_linux!(thread::own_cpu_wait());
-    None
-}
-
 /// Returns how often the calling thread has blocked, if the system reports it.
 ///
 /// Being preempted doesn't count.

@@ -7,6 +7,7 @@ mod failover;
 mod feeds;
 mod forwarders;
 mod harness;
+mod hung_calls;
 mod ledger;
 mod local_reads;
 #[cfg(not(loom))]

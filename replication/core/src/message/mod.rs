@@ -86,7 +86,7 @@ pub enum Message {
     /// A deaf leader is stepping down. Counts the recent transfers for that reason, including this
     /// one.
     Deaf(u8),
-    /// A slow request has blocked the sender's network thread, and would block the receiver's too.
+    /// Only sent by release 0.1, and ignored.
     SlowService,
     /// The receiver is too far behind for the log, and needs a snapshot.
     Behind(Behind),

@@ -654,18 +654,6 @@ impl Node {
         self.parts.retried_reads.running()
     }
 
-    /// Records that a slow request has kept the driver from handling any input until `now`.
-    pub fn handle_blocking_request(&mut self, now: Instant) {
-        self.parts.retried_reads.record_blocked(now);
-    }
-
-    /// Whether the work polled since the last call may include a slow read. If so, the driver
-    /// should execute it on another thread than the one that calls the node.
-    #[inline]
-    pub fn take_expects_slow_read(&mut self) -> bool {
-        self.parts.retried_reads.take_expects_slow_read()
-    }
-
     /// Whether the node is waiting for the applier to make progress.
     ///
     /// If not, an applier thread can skip waking the driver, which then reports the progress before

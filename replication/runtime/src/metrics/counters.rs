@@ -8,6 +8,8 @@ r2p2::counters! {
     iterations,
     /// Times that the network thread waited for datagrams or a timeout.
     sleeps,
+    /// Times that a spare thread took over the network, because a call of the service was slow.
+    takeovers,
 }
 
 r2p2::counters! {

@@ -1,8 +1,10 @@
 //! The network thread's event loop, which implements the driver contract in
 //! [`hovercraft_core::node`].
 
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{iter, thread};
 
 use hovercraft_admin::start::Startup;
 use hovercraft_config::ClusterConfig;
@@ -13,16 +15,22 @@ use r2p2::Instant;
 
 use super::data;
 use super::error::{RunError, StartError};
-use super::group::Group;
+use super::group::{Executor, Group};
+use super::handoff::Baton;
 use super::local::LocalReplica;
 use super::process::{Endpoint, ExtraCounters, Process};
 use super::role_watch::Publisher;
+use super::service_thread;
 use super::stamp::Stamp;
 use super::stopper::Stopper;
-use crate::storage::DiskStorage;
+use crate::storage::{Activity, DiskStorage};
 
 /// How long a stopping node waits in [`Phase::Confirming`].
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A slow call silences the node for up to twice this, which must stay below the 10 ms after which
+/// a client tries another node.
+const TAKEOVER_PERIOD_MAX: Duration = Duration::from_millis(4);
 
 /// The parts of a node that exist before its identity is known.
 pub struct DriverParts {
@@ -54,6 +62,24 @@ pub struct Driver {
     group: Group,
     stopper: Stopper,
     phase: Phase,
+    /// How often the spare thread looks for a slow call.
+    takeover_period: Duration,
+}
+
+/// A turn whose input has been handled.
+struct Turn {
+    now: Instant,
+    has_unread: bool,
+    executor: Option<Box<Executor>>,
+}
+
+/// Dismisses the other network thread when this one ends, even by a panic.
+struct CloseOnDrop<'a>(&'a Baton<Box<Driver>>);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.close();
+    }
 }
 
 /// Shutdown progress, with the deadline of each phase.
@@ -120,57 +146,136 @@ impl Driver {
             group,
             stopper,
             phase: Phase::Running,
+            // A heartbeat is then at most one tick late.
+            takeover_period: (Duration::from_millis(config.timing.tick_ms) / 2)
+                .min(TAKEOVER_PERIOD_MAX),
         })
     }
 
     /// Runs until the node is asked to stop or fails.
-    pub fn run(mut self, realtime: bool) -> Result<(), RunError> {
-        // Peers wait on this thread's votes and acknowledgements.
-        minimize_wake_latency(realtime);
+    pub fn run(self, realtime: bool) -> Result<(), RunError> {
+        let (node, period) = (self.group.me().node(), self.takeover_period);
+        let needs_spare = !self.group.has_apply_thread();
+        let baton = &Baton::default();
+        let serve = move |first: Option<Box<Self>>| {
+            // Peers wait on this thread's votes and acknowledgements.
+            minimize_wake_latency(realtime);
+            Activity::mark_execution_thread();
+            let _guard = CloseOnDrop(baton);
+            let takeovers = iter::from_fn(|| baton.take_over(period)).map(|it| (it, true));
+            let mut shifts = first.map(|it| (it, false)).into_iter().chain(takeovers);
+            let result =
+                shifts.find_map(|(driver, is_takeover)| driver.run_shift(baton, is_takeover));
+            result.unwrap_or(Ok(()))
+        };
 
-        let result = self.run_turns();
+        thread::scope(|scope| {
+            let builder = service_thread(format!("{node}-network"));
+            let spare = needs_spare.then(|| builder.spawn_scoped(scope, move || serve(None)));
+            let spare = spare.transpose().unwrap_or_else(|error| {
+                tracing::warn!(
+                    %node, %error,
+                    "cannot start a spare network thread, so slow requests may cause elections; \
+                     raise the limit on threads"
+                );
+                None
+            });
+            let result = serve(Some(Box::new(self)));
+            result.and(spare.map_or(Ok(()), |spare| {
+                spare.join().unwrap_or_else(|panic| resume_unwind(panic))
+            }))
+        })
+    }
+
+    /// Runs turns until the node has stopped, or returns `None` once the other thread has taken
+    /// over.
+    fn run_shift(
+        mut self: Box<Self>,
+        baton: &Baton<Box<Self>>,
+        is_takeover: bool,
+    ) -> Option<Result<(), RunError>> {
+        let mut result = Ok(());
+        if is_takeover {
+            self.process.count_takeover();
+            result = self.end_turn(self.process.now(), true, None);
+        }
+
+        while result.is_ok() {
+            let mut turn = match self.begin_turn() {
+                Ok(Some(turn)) => turn,
+                end => {
+                    result = end.map(drop);
+                    break;
+                }
+            };
+            if let Some(mut executor) = turn.executor.take() {
+                baton.put_down(self);
+                executor.run();
+                let Some(driver) = baton.pick_up() else {
+                    executor.send_back();
+                    return None;
+                };
+                self = driver;
+                turn.executor = Some(executor);
+            }
+            result = self.end_turn(turn.now, turn.has_unread, turn.executor);
+        }
+
         if let Err(error) = &result {
             tracing::error!(
                 node = %self.group.me().node(), %error,
                 "the node is stopping because of an error"
             );
         }
-        result.and(self.process.finish()).and(self.group.finish())
+        Some(result.and(self.process.finish()).and(self.group.finish()))
     }
 
-    /// Runs turns until shutdown is complete.
-    fn run_turns(&mut self) -> Result<(), RunError> {
-        while !self.advance_shutdown()? {
-            let process = &mut self.process;
-            let group = &mut self.group;
-
-            // Poll for peer exits before reading the sockets, but deliver them after the packets,
-            // so that everything a peer sent is handled before its exit.
-            let exited_peers = process.take_exited_peers();
-            // Read every socket if a peer has exited. Only a follower expects Appends.
-            let unread = process.receive(!exited_peers.is_empty(), !group.is_leader())?;
-            let received_at = process.received_at();
-            group.deliver(
-                received_at,
-                process.client_datagrams(),
-                process.peer_datagrams(),
-                exited_peers,
-            );
-            let now = group.advance(received_at, process)?;
-
-            let may_sleep = !unread.from_clients && !unread.from_peers && group.may_sleep();
-            let deadline = match self.phase {
-                _ if !may_sleep => None,
-                Phase::Running => Some(group.deadline()),
-                Phase::Confirming(until) | Phase::Resigning(until) => {
-                    Some(group.deadline().min(until))
-                }
-            };
-            let wait_result = process.wait(deadline, group.can_bodies_wait(now));
-            group.resume();
-            wait_result?;
+    /// Handles all input. Returns `None` once shutdown is complete.
+    #[inline]
+    fn begin_turn(&mut self) -> Result<Option<Turn>, RunError> {
+        if self.advance_shutdown()? {
+            return Ok(None);
         }
-        Ok(())
+        let Self { process, group, .. } = self;
+
+        // Poll for peer exits before reading the sockets, but deliver them after the packets, so
+        // that everything a peer sent is handled before its exit.
+        let exited_peers = process.take_exited_peers();
+        // Read every socket if a peer has exited. Only a follower expects Appends.
+        let unread = process.receive(!exited_peers.is_empty(), !group.is_leader())?;
+        let now = process.received_at();
+        group.deliver(
+            now,
+            process.client_datagrams(),
+            process.peer_datagrams(),
+            exited_peers,
+        );
+        Ok(Some(Turn {
+            now,
+            has_unread: unread.from_clients || unread.from_peers,
+            executor: group.advance(now, process)?,
+        }))
+    }
+
+    /// Sends the replies of a finished run, and waits for more input.
+    #[inline]
+    fn end_turn(
+        &mut self,
+        now: Instant,
+        has_unread: bool,
+        executor: Option<Box<Executor>>,
+    ) -> Result<(), RunError> {
+        let Self { process, group, .. } = self;
+        let now = group.conclude(now, executor, process)?;
+
+        let deadline = match self.phase {
+            _ if has_unread || !group.may_sleep() => None,
+            Phase::Running => Some(group.deadline()),
+            Phase::Confirming(until) | Phase::Resigning(until) => Some(group.deadline().min(until)),
+        };
+        let result = process.wait(deadline, group.can_bodies_wait(now));
+        group.resume();
+        result
     }
 
     /// Advances a requested shutdown, and returns whether it's complete.

@@ -9,7 +9,7 @@
 //! A node runs on one or two main threads. With one, the network thread also executes requests. It
 //! returns to I/O after executing for 50 µs, or 500 µs for bundled writes. While it executes a
 //! bundle, it checks the time only when a coarse clock ticks. Under overload, execution and I/O get
-//! equal time.
+//! equal time. If a call is slow, a spare thread takes over the network, and the two swap roles.
 //!
 //! With two threads, the second executes requests and sends the replies. The network thread never
 //! waits for it, so heartbeats go out however long an operation takes. An idle node blocks in the

@@ -1,6 +1,5 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::time::Duration;
 
 use crate::check;
 use crate::thread::Priority;
@@ -9,12 +8,6 @@ use crate::thread::Priority;
 const SHORT_SLICE: u64 = 100_000;
 /// In nanoseconds. Any thread with a shorter slice may preempt us.
 const LONG_SLICE: u64 = 10_000_000;
-
-pub(crate) fn own_cpu_wait() -> Option<Duration> {
-    let fields = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    let nanos = fields.split_whitespace().nth(1)?.parse().ok()?;
-    Some(Duration::from_nanos(nanos))
-}
 
 pub(crate) fn own_voluntary_switches() -> Option<u64> {
     u64::try_from(own_usage()?.ru_nvcsw).ok()

@@ -72,7 +72,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
                 .record_suspicion(cx.now, SuspicionReason::Transfer, cx.out);
             parts.step(|raft| raft.step_timeout_now(from, term));
         }
-        (Message::SlowService, _) => parts.retried_reads.record_slow_peer(),
+        (Message::SlowService, _) => {}
         (Message::Deaf(count), _) => parts.election.record_deaf_leader(cx.now, count),
         (Message::Fetch(fetch), _) => parts.bodies.handle_fetch(from, &fetch, cx),
         (Message::Bodies(bodies), _) => handle_bodies(parts, from, bodies),

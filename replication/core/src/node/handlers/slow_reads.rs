@@ -73,10 +73,8 @@ fn absorb(parts: &mut Parts, request: &mut ClientRequest, retry: Retry, is_direc
         parts.retried_reads.record(parts.now, &head, &mut parts.out);
     }
 
-    // The copies of a read that blocked this thread have waited in the socket until its reply left.
-    let is_outdated = parts.retried_reads.was_blocked_at(request.arrival.began_at);
     let has_copy = !queued.is_empty() || parts.reads.is_waiting(ReadName::of(&head));
-    let is_absorbed = if is_answered || is_outdated {
+    let is_absorbed = if is_answered {
         true
     } else if is_direct {
         has_copy

@@ -142,9 +142,7 @@ fn tick(parts: &mut Parts) {
         .retried_reads
         .running()
         .forget_withdrawn(parts.execution.applied(), parts.reads.last_executed());
-    parts
-        .retried_reads
-        .tick(parts.peers.members(), context!(parts));
+    parts.retried_reads.tick(now);
     if parts.leader.is_some() {
         tick_as_leader(parts);
     } else {

@@ -8,10 +8,8 @@ use r2p2::wire::Notice;
 use r2p2::{Instant, Shares};
 
 use crate::applier::{ReadName, RunningReads, Work};
-use crate::id::{MemberId, NodeId};
+use crate::id::NodeId;
 use crate::log::entry::RequestHead;
-use crate::message::Message;
-use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::Queue;
 
@@ -25,8 +23,6 @@ const EXCUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a client may be silent about a young read before the read counts as abandoned.
 const ABANDON_AFTER: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// Some datapaths date a datagram when they read it, which is just after the thread was blocked.
-const BLOCKED_MARGIN: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct RetriedReads {
@@ -35,10 +31,6 @@ pub(crate) struct RetriedReads {
     /// Keeps one client key from filling `reads`.
     counts: Shares,
     next_sweep: Instant,
-    has_dispatched: bool,
-    /// When the service last stopped blocking this node's network thread.
-    blocked_until: Option<Instant>,
-    is_service_slow: bool,
     /// When this node last became the leader in place of another.
     took_over_at: Option<Instant>,
 }
@@ -142,29 +134,8 @@ impl RetriedReads {
             .collect();
 
         for copy in copies {
-            self.has_dispatched = true;
             out.send_in_progress(&copy, Notice::Queued);
         }
-    }
-
-    #[inline]
-    pub(crate) fn take_expects_slow_read(&mut self) -> bool {
-        std::mem::take(&mut self.has_dispatched) || self.is_service_slow
-    }
-
-    pub(crate) fn record_blocked(&mut self, now: Instant) {
-        self.blocked_until = Some(now);
-        self.is_service_slow = true;
-        self.next_sweep = now;
-    }
-
-    pub(crate) fn record_slow_peer(&mut self) {
-        self.is_service_slow = true;
-    }
-
-    pub(crate) fn was_blocked_at(&self, time: Instant) -> bool {
-        self.blocked_until
-            .is_some_and(|until| time <= until + BLOCKED_MARGIN)
     }
 
     pub(crate) fn record_takeover(&mut self, now: Instant) {
@@ -182,9 +153,8 @@ impl RetriedReads {
             })
     }
 
-    /// Forgets old reads, and warns the `peers` if the service has ever blocked this process.
-    pub(crate) fn tick(&mut self, peers: &[MemberId], cx: &mut Context<'_>) {
-        let now = cx.now;
+    /// Forgets old reads.
+    pub(crate) fn tick(&mut self, now: Instant) {
         if now < self.next_sweep {
             return;
         }
@@ -199,14 +169,6 @@ impl RetriedReads {
             }
             is_kept
         });
-
-        // Repeated for peers that restart. Only a witness warns, so that the warning doesn't
-        // outlive the build that was slow.
-        if self.blocked_until.is_some() && cx.raft.term() > 0 {
-            for peer in peers {
-                cx.send(peer.node(), &Message::SlowService);
-            }
-        }
     }
 
     pub(crate) fn queue(&self) -> Queue {
@@ -230,10 +192,7 @@ mod tests {
         assert_eq!(parts.out.counters().retried_reads_dropped_full, 1);
 
         reads.running().enter(&request(7).0);
-        reads.tick(
-            &[],
-            &mut Context::new(at(2000), parts.replica.raft(), &mut parts.out),
-        );
+        reads.tick(at(2000));
         assert_eq!(reads.reads.len(), 1);
 
         // A read that never ends excuses a new leader only for a while.

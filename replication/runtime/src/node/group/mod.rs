@@ -26,8 +26,9 @@ use r2p2::server::Via;
 use r2p2_udp::datapath::ReceiveBatch;
 
 use destinations::Destinations;
+pub(super) use execution::Executor;
 use execution::{
-    ApplyProgress, Execution, ExecutionSetup, Job, Movable, OnPanic, Threaded, default_workers,
+    ApplyProgress, Execution, ExecutionSetup, Job, Lending, OnPanic, Threaded, default_workers,
 };
 use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
@@ -50,6 +51,7 @@ pub(super) struct Group {
     local: Attachment,
     node: Node,
     execution: Box<dyn Execution>,
+    has_apply_thread: bool,
     snapshot_store: SnapshotThread,
     stale_store: StaleStoreMark,
     publisher: Publisher,
@@ -61,6 +63,8 @@ pub(super) struct Group {
     stamp: Option<Stamp>,
     durability: Durability,
     resign_timeout: Duration,
+    /// Whether this turn has infrequent events to handle.
+    is_slow_path: bool,
     next_timer_at: Instant,
     next_time_of_day_at: Instant,
 }
@@ -171,10 +175,8 @@ impl Group {
         let mut applier =
             Applier::new(service, applier_config).with_running_reads(node.running_reads());
         let waker = endpoint.waker();
-        let reads_disk = table_store
-            .as_ref()
-            .is_some_and(|store| store.checkpoint().is_some() || applier.has_tables());
         if let Some(store) = table_store {
+            let reads_disk = store.checkpoint().is_some() || applier.has_tables();
             applier = applier.with_store(store);
             let logged_settings = node.consensus().log().settings();
             let settings = if logged_settings.service_version() > 0 {
@@ -187,8 +189,9 @@ impl Group {
             }
         }
 
-        // Disk reads must not delay heartbeats.
-        let has_apply_thread = reads_disk || config.threads.uses_two_threads(cores);
+        // At real-time priority, a spare thread could not preempt the service on a single core.
+        let has_apply_thread =
+            config.threads.uses_two_threads(cores) || (config.realtime && cores == 1);
         let setup = ExecutionSetup {
             applier,
             snapshot_store: snapshot_store.handle(),
@@ -203,13 +206,14 @@ impl Group {
             let replies = endpoint.take_reply_sender(config);
             Box::new(Threaded::spawn(setup, replies).map_err(StartError::Thread)?)
         } else {
-            Box::new(Movable::new(setup))
+            Box::new(Lending::new(setup))
         };
 
         Ok(Self {
             local: local.attach(endpoint.waker(), config.client_options().timeout),
             node,
             execution,
+            has_apply_thread,
             snapshot_store,
             stale_store: StaleStoreMark::new(directory, stale_store),
             publisher,
@@ -221,6 +225,7 @@ impl Group {
             stamp,
             durability: config.durability(),
             resign_timeout: resignation,
+            is_slow_path: false,
             next_timer_at: Instant::ZERO,
             next_time_of_day_at: Instant::ZERO,
         })
@@ -228,6 +233,10 @@ impl Group {
 
     pub(super) fn me(&self) -> MemberId {
         self.node.me()
+    }
+
+    pub(super) fn has_apply_thread(&self) -> bool {
+        self.has_apply_thread
     }
 
     pub(super) fn is_leader(&self) -> bool {
@@ -278,50 +287,52 @@ impl Group {
         }
     }
 
-    /// Handles timeouts and other threads' events, drains the core's outputs and executes committed
-    /// entries. Returns the time afterwards.
+    /// Handles timeouts and other threads' events, and drains the core's outputs.
+    ///
+    /// Returns the executor if the caller should run it, before it calls [`Group::conclude`].
     pub(super) fn advance(
         &mut self,
-        mut now: Instant,
+        now: Instant,
         process: &mut Process,
-    ) -> Result<Instant, RunError> {
+    ) -> Result<Option<Box<Executor>>, RunError> {
         // Handle these before the timers, so that a finished read doesn't time out.
         if self.local.has_events() {
             self.forward_local_events(now);
         }
 
         // An unreplicated node may have no timers, so the network check is tested separately.
-        let is_slow_path =
+        self.is_slow_path =
             process.has_events() || now >= self.next_timer_at || process.is_network_check_due(now);
-        if is_slow_path {
+        if self.is_slow_path {
             self.handle_slow_events(now, process);
         }
         self.report_persisted(now, process);
         self.flush_outputs(now, process)?;
+        self.execution.advance(self.node.load())
+    }
 
-        if self.node.take_expects_slow_read() {
-            self.execution.expect_slow_read();
-        }
-        let has_executed = self
-            .execution
-            .advance(process.client_batch(), self.node.load())?;
-        if has_executed {
+    /// Sends the replies of a finished run, and publishes the node's state. Returns the time
+    /// afterwards.
+    pub(super) fn conclude(
+        &mut self,
+        mut now: Instant,
+        executor: Option<Box<Executor>>,
+        process: &mut Process,
+    ) -> Result<Instant, RunError> {
+        if self.execution.take_back(executor, process.client_batch())? {
             process.transmit(self.node.load())?;
             now = process.now();
             self.execution.on_replies_sent(now);
-            if self.execution.take_blocking_request() {
-                self.node.handle_blocking_request(now);
-            }
             if self.report_progress(now) {
                 self.flush_outputs(now, process)?;
             }
         }
 
         let has_status_requests = self.status_requests.deadline() < Instant::FAR_FUTURE;
-        if is_slow_path || has_status_requests {
+        if self.is_slow_path || has_status_requests {
             self.answer_status_requests(now, process)?;
         }
-        if is_slow_path || !self.node.is_steady() {
+        if self.is_slow_path || !self.node.is_steady() {
             self.run_housekeeping(now, process)?;
         }
         self.publisher.publish(self.node.role(), self.ready_until);

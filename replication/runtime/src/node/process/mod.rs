@@ -379,6 +379,10 @@ impl Process {
         Ok(())
     }
 
+    pub(super) fn count_takeover(&mut self) {
+        self.counters.takeovers += 1;
+    }
+
     pub(super) fn persist(&mut self, batch: Persist) {
         if let Some(disk) = &mut self.disk {
             disk.push(batch);

@@ -291,29 +291,6 @@ fn the_first_retransmission_repairs_a_lost_reply() {
 }
 
 #[test]
-fn a_node_that_a_read_has_blocked_warns_its_peers() {
-    let mut s = start(logged(), Duration::ZERO);
-    let expects_slow_read = |s: &mut Scenario| {
-        s.cluster_mut()
-            .command(|node, _| Ok(node.take_expects_slow_read()))
-            .unwrap()
-    };
-    assert!(!expects_slow_read(&mut s));
-
-    let leader = s.first_leader();
-    s.cluster_mut()
-        .command(|node, now| {
-            node.handle_blocking_request(now);
-            Ok(())
-        })
-        .unwrap();
-    s.run_for(20 * MS);
-    s.node_mut(leader).kill();
-    s.until_another_leads(leader);
-    assert!(expects_slow_read(&mut s));
-}
-
-#[test]
 fn an_unreplicated_node_reports_a_slow_read_too() {
     let mut s = Scenario::cluster(1)
         .with(|config| config.node.mode = Mode::Unreplicated)

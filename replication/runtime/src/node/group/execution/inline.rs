@@ -1,4 +1,4 @@
-//! Executes requests in short runs, normally on the network thread.
+//! Executes requests in short runs, between the turns of the network thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
 use super::{
-    ApplyProgress, Backlog, ExecutionSetup, Job, OnPanic, Report, execute_first, save_snapshot,
-    split_first_bundle,
+    ApplyProgress, Backlog, ExecutionSetup, Job, OnPanic, Report, execute_first, prefetch,
+    save_snapshot, split_first_bundle,
 };
 use crate::metrics::telemetry::Recorder;
 use crate::node::RunError;
@@ -28,13 +28,6 @@ use crate::node::process::REQUESTS;
 /// entries faster than it executes them.
 const RUN_TIME_MAX: Duration = Duration::from_millis(2);
 
-/// A read that takes this long is about to make its client try another node.
-const SLOW_READ: Duration = Duration::from_millis(10);
-
-/// A write or tick is never executed twice, but at this length it can depose one leader after the
-/// other. It's well above the 10 ms that the leader aims for with timers.
-const SLOW_ENTRY: Duration = Duration::from_millis(30);
-
 pub(super) struct Inline {
     applier: ApplierSlot,
     progress: Option<ApplyProgress>,
@@ -49,8 +42,8 @@ pub(super) struct Inline {
     workers: Workers,
     /// Nothing can progress until new work arrives or a worker finishes.
     is_waiting: bool,
-    /// By how much the last slow request exceeded its limit, until that is taken.
-    overrun: Option<Duration>,
+    /// The number of jobs at the back of the backlog that haven't been prefetched.
+    unprefetched: usize,
 }
 
 enum ApplierSlot {
@@ -81,7 +74,7 @@ impl Inline {
                 Arc::new(move || waker.wake()),
             ),
             is_waiting: true,
-            overrun: None,
+            unprefetched: 0,
             progress: None,
             applier: ApplierSlot::Ready(Box::new(applier)),
             snapshot_store,
@@ -107,19 +100,9 @@ impl Inline {
         Ok(!self.is_waiting)
     }
 
-    pub(super) fn take_overrun(&mut self) -> Option<Duration> {
-        self.overrun.take()
-    }
-
-    /// Whether work from before the `newest` jobs is still waiting.
-    pub(super) fn has_work_before(&self, newest: usize) -> bool {
-        let has_scheduled =
-            matches!(&self.applier, ApplierSlot::Ready(applier) if !applier.is_at_index());
-        self.backlog.jobs.len() > newest || (newest == 0 && has_scheduled)
-    }
-
-    pub(super) fn append(&mut self, continuation: Backlog) {
+    pub(super) fn append(&mut self, continuation: &mut Backlog) {
         self.is_waiting &= continuation.is_empty();
+        self.unprefetched += continuation.jobs.len();
         self.backlog.append(continuation);
     }
 
@@ -147,16 +130,14 @@ impl Inline {
 
     pub(super) fn push(&mut self, job: Job) {
         self.backlog.push(job);
+        self.unprefetched += 1;
         self.is_waiting = false;
     }
 
     /// Executes queued jobs until the time slice runs out or none can proceed, then collects their
     /// replies and progress.
-    pub(super) fn run(
-        &mut self,
-        started_at: Instant,
-        replies: &mut TransmitBatch,
-    ) -> Result<(), RunError> {
+    pub(super) fn run(&mut self, replies: &mut TransmitBatch) -> Result<(), RunError> {
+        let started_at = self.clock.now();
         // Run for at least as long as the I/O since the last pause took.
         let io_time = self.paused_at.map_or(Duration::ZERO, |paused_at| {
             started_at.since(paused_at).min(RUN_TIME_MAX)
@@ -165,11 +146,17 @@ impl Inline {
         let mut deadline = earliest_deadline.max(started_at + SLICE);
 
         let mut now = started_at;
+        let mut is_first = true;
         self.recorder.start_lap(now);
         while now < deadline
             && let ApplierSlot::Ready(applier) = &mut self.applier
         {
             let jobs = self.backlog.jobs_mut();
+            // A disk read takes longer than a slice, so warm tables need only one check per run.
+            if std::mem::take(&mut is_first) || applier.is_cold() {
+                self.unprefetched = prefetch(applier, jobs, self.unprefetched);
+            }
+
             match applier.route(jobs.iter().map(|job| &job.work)) {
                 Route::Now => {}
                 Route::Schedule(plan) => {
@@ -193,11 +180,8 @@ impl Inline {
             }
 
             let work = &jobs[0].work;
-            deadline = earliest_deadline.max(started_at + work.slice());
+            deadline = earliest_deadline.max(started_at + applier.slice(work));
             let mut stage_times = None;
-            let is_entry = matches!(work, Work::Apply(_));
-            // A direct read that is postponed has run too, but isn't counted.
-            let mut has_read = matches!(work, Work::Query(_));
             match work {
                 Work::Snapshot(wanted) => {
                     save_snapshot(applier, wanted, &self.snapshot_store);
@@ -219,21 +203,15 @@ impl Inline {
                 }
                 _ => {
                     applier.look_ahead(jobs.iter().map(|job| &job.work));
-                    let reads_before = reads_executed(applier);
                     let recorder = &mut self.recorder;
                     match execute_first(applier, jobs, self.clock, started_at, replies, recorder) {
                         Ok(times) => stage_times = times,
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
-                    has_read |= reads_executed(applier) > reads_before;
                 }
             }
 
-            let job_started_at = std::mem::replace(&mut now, self.clock.now());
-            if now >= job_started_at + SLOW_READ && (has_read || is_entry) {
-                let limit = if has_read { SLOW_READ } else { SLOW_ENTRY };
-                self.overrun = now.since(job_started_at).checked_sub(limit);
-            }
+            now = self.clock.now();
             if let ApplierSlot::Ready(applier) = &mut self.applier {
                 self.recorder.end_lap(applier, now, &mut stage_times);
             }
@@ -281,8 +259,4 @@ impl Inline {
         };
         Some(Report::collect(applier, &self.recorder))
     }
-}
-
-fn reads_executed(applier: &Applier) -> u64 {
-    applier.counters().reads_executed + applier.counters().local_reads_executed
 }

@@ -1,7 +1,7 @@
 //! Request execution, either on the network thread or on a separate one.
 
 mod inline;
-mod movable;
+mod lending;
 mod threaded;
 mod workers;
 
@@ -19,7 +19,8 @@ use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
-pub(super) use movable::Movable;
+pub(in crate::node) use lending::Executor;
+pub(super) use lending::Lending;
 pub(super) use threaded::Threaded;
 pub(super) use workers::default_count as default_workers;
 
@@ -139,6 +140,18 @@ fn execute_first(
     }
 }
 
+/// How far ahead of execution jobs are prefetched.
+const PREFETCH_JOBS_MAX: usize = 128;
+
+/// Prefetches some of the last `pending` jobs if the tables are cold, and returns how many are left.
+#[inline]
+fn prefetch(applier: &mut Applier, jobs: &VecDeque<Job>, pending: usize) -> usize {
+    let first = jobs.len().saturating_sub(pending);
+    let end = jobs.len().min(PREFETCH_JOBS_MAX).max(first);
+    applier.prefetch(jobs.range(first..end).map(|job| &job.work));
+    jobs.len() - if applier.is_cold() { end } else { first }
+}
+
 fn slow_read_count(applier: &Applier) -> u64 {
     applier.counters().reads_on_views + applier.counters().waits_for_views
 }
@@ -177,21 +190,21 @@ pub(super) struct ExecutionSetup {
 pub(super) trait Execution: Send {
     fn push(&mut self, job: Job);
 
-    /// Executes queued work, or hands it to the apply thread, which marks its replies with `load`.
+    /// Hands queued work to the apply thread, which marks its replies with `load`. Without that
+    /// thread, returns the executor for the caller to run.
+    fn advance(&mut self, load: Mark) -> Result<Option<Box<Executor>>, RunError>;
+
+    /// Takes back `executor` after its run, or else one that was sent back.
     ///
-    /// Returns `true` if work ran on the calling thread, which must then send `replies` and call
+    /// If it returns `true`, the caller must send `replies` and call
     /// [`Execution::on_replies_sent`].
-    fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, RunError>;
+    fn take_back(
+        &mut self,
+        executor: Option<Box<Executor>>,
+        replies: &mut TransmitBatch,
+    ) -> Result<bool, RunError>;
 
     fn on_replies_sent(&mut self, now: Instant);
-
-    /// Keeps the work that has been pushed so far off the network thread.
-    fn expect_slow_read(&mut self) {}
-
-    /// Whether a slow request has blocked the network thread since the last call.
-    fn take_blocking_request(&mut self) -> bool {
-        false
-    }
 
     fn take_progress(&mut self) -> Option<ApplyProgress>;
 
@@ -368,9 +381,9 @@ impl Backlog {
         }
     }
 
-    fn append(&mut self, continuation: Self) {
+    fn append(&mut self, continuation: &mut Self) {
         self.replies_dropped = continuation.replies_dropped;
-        for job in continuation.jobs {
+        while let Some(job) = continuation.pop() {
             self.push(job);
         }
     }

@@ -16,7 +16,7 @@ use crate::metrics::telemetry::Recorder;
 use crate::node::error::RunError;
 use crate::node::group::execution::workers::{Workers, poll_budget};
 use crate::node::group::execution::{
-    ApplyProgress, ExecutionSetup, Job, OnPanic, Report, execute_first, save_snapshot,
+    ApplyProgress, ExecutionSetup, Job, OnPanic, Report, execute_first, prefetch, save_snapshot,
     split_first_bundle,
 };
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
@@ -297,13 +297,7 @@ impl ApplyThread {
             }
         }
 
-        self.applier
-            .prefetch(batch.range(first..).map(|job| &job.work));
-        Ok(if self.applier.is_cold() {
-            0
-        } else {
-            batch.len() - first
-        })
+        Ok(prefetch(&mut self.applier, batch, batch.len() - first))
     }
 
     /// Waits for the next item by polling, yielding and finally blocking. Returns `Empty` if a

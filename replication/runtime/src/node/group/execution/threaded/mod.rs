@@ -19,7 +19,7 @@ use r2p2_udp::{Clock, TransmitBatch};
 
 use self::apply::{ApplyThread, BATCH_MAX, Item, Shared};
 use self::deferral::Deferral;
-use super::{ApplyProgress, Backlog, Execution, ExecutionSetup, Job, Report};
+use super::{ApplyProgress, Backlog, Execution, ExecutionSetup, Executor, Job, Report};
 use crate::node::error::RunError;
 use crate::node::handoff::{ReturnReceiver, return_ring};
 use crate::node::process::ReplySender;
@@ -127,7 +127,7 @@ impl Execution for Threaded {
     }
 
     /// Sends the backlog to the apply thread in batches, until the channel is full.
-    fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, RunError> {
+    fn advance(&mut self, load: Mark) -> Result<Option<Box<Executor>>, RunError> {
         if self.report_request == ReportRequest::Pending
             && self.try_send(Item::ReportRequest).is_ok()
         {
@@ -165,6 +165,14 @@ impl Execution for Threaded {
         if self.shared.has_exited.load(Ordering::Acquire) {
             self.join()?;
         }
+        Ok(None)
+    }
+
+    fn take_back(
+        &mut self,
+        _: Option<Box<Executor>>,
+        _: &mut TransmitBatch,
+    ) -> Result<bool, RunError> {
         Ok(false)
     }
 

@@ -28,13 +28,12 @@ const GUARD: Duration = Duration::from_secs(60);
 fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     let gate = Arc::new(Gate::default());
     let (mut sockets, mut execution) = spawn(Arc::clone(&gate));
-    let mut none = TransmitBatch::new();
 
     // Each `advance` sends one batch, so together they overflow the channel.
     let total = 3 * BATCHES_MAX as u64;
     for index in 1..=total {
         execution.push(job(Work::Apply(committed(index))));
-        execution.advance(&mut none, Mark::NONE).unwrap();
+        execution.advance(Mark::NONE).unwrap();
     }
     assert!(execution.is_channel_full && !execution.backlog.is_empty());
     assert!(
@@ -48,7 +47,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     let mut last = 0;
     let end = clock.now() + GUARD;
     while last < total {
-        execution.advance(&mut none, Mark::NONE).unwrap();
+        execution.advance(Mark::NONE).unwrap();
         if !execution.has_work() && execution.may_sleep(&|| true) {
             sockets.wait(Some(end)).unwrap();
             execution.resume();
@@ -62,7 +61,6 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     }
 
     assert!(execution.backlog.is_empty());
-    assert!(none.is_empty(), "the apply thread sends the replies itself");
     execution.finish().unwrap();
     assert_eq!(*gate.seen.lock().unwrap(), (1..=total).collect::<Vec<_>>());
 }
@@ -71,15 +69,14 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
 fn a_report_follows_the_work_queued_before_it() {
     let gate = Arc::new(Gate::default());
     let (mut sockets, mut execution) = spawn(Arc::clone(&gate));
-    let mut none = TransmitBatch::new();
     for index in 1..=10 {
         execution.push(job(Work::Apply(committed(index))));
     }
-    execution.advance(&mut none, Mark::NONE).unwrap();
+    execution.advance(Mark::NONE).unwrap();
 
     execution.request_report();
     execution.request_report();
-    execution.advance(&mut none, Mark::NONE).unwrap();
+    execution.advance(Mark::NONE).unwrap();
     assert!(
         execution.take_report().is_none(),
         "the report has to wait for the work behind the gate"
@@ -109,13 +106,12 @@ fn a_panic_outside_the_service_stops_the_node() {
     let gate = Arc::new(Gate::default());
     gate.open();
     let (mut sockets, mut execution) = spawn(gate);
-    let mut none = TransmitBatch::new();
 
     // The applier panics because the first entry is missing.
     execution.push(job(Work::Apply(committed(2))));
     let end = sockets.clock().now() + GUARD;
     let error = loop {
-        if let Err(error) = execution.advance(&mut none, Mark::NONE) {
+        if let Err(error) = execution.advance(Mark::NONE) {
             break error;
         }
         if execution.may_sleep(&|| false) {
@@ -237,18 +233,14 @@ fn a_report_waits_for_the_end_of_a_paused_bundle() {
     for work in session_with_bundle() {
         execution.push(job(work));
     }
-    execution
-        .advance(&mut TransmitBatch::new(), Mark::NONE)
-        .unwrap();
+    execution.advance(Mark::NONE).unwrap();
 
     execution.request_report();
     let end = sockets.clock().now() + GUARD;
     let report = std::iter::repeat_with(|| {
         assert!(sockets.clock().now() < end, "hangs");
         std::thread::yield_now();
-        execution
-            .advance(&mut TransmitBatch::new(), Mark::NONE)
-            .unwrap();
+        execution.advance(Mark::NONE).unwrap();
         execution.take_report()
     });
     assert_eq!(

@@ -1,0 +1,185 @@
+//! Lends the executor to the network thread for one run at a time.
+//!
+//! If a run is slow, another thread takes over the network and finds the executor away. It then
+//! queues the work that arrives, until the executor is sent back. See
+//! docs/internals/architecture/runtime.md#threads.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use crossbeam_channel::{Receiver, Sender, bounded};
+use hovercraft_core::id::NodeId;
+use r2p2::Instant;
+use r2p2::wire::Mark;
+use r2p2_udp::{TransmitBatch, Waker};
+
+use super::inline::Inline;
+use super::{ApplyProgress, Backlog, Execution, ExecutionSetup, Job, Report};
+use crate::node::RunError;
+
+pub(in crate::node::group) struct Lending {
+    /// `None` while it is lent.
+    executor: Option<Box<Executor>>,
+    /// The work that arrives while the executor is lent.
+    arrivals: Backlog,
+    sent_back: Receiver<Box<Executor>>,
+    /// Wakeups had no effect while the executor was away, so it must look for results once more.
+    has_returned: bool,
+    is_report_requested: bool,
+}
+
+/// Everything that a run of the service needs, so that the rest of the node can go on without it.
+pub(in crate::node) struct Executor {
+    inline: Inline,
+    replies: TransmitBatch,
+    failure: Option<RunError>,
+    node: NodeId,
+    home: Sender<Box<Self>>,
+    waker: Waker,
+}
+
+impl Executor {
+    pub(in crate::node) fn run(&mut self) {
+        // Another thread may own the node by now, so a panic can't end it by unwinding.
+        let run = AssertUnwindSafe(|| self.inline.run(&mut self.replies));
+        match catch_unwind(run) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => self.failure = Some(error),
+            Err(_) => {
+                self.failure = Some(RunError::Panicked {
+                    node: self.node,
+                    thread: "network",
+                });
+            }
+        }
+    }
+
+    /// Returns to the node after another thread has taken over the network.
+    pub(in crate::node) fn send_back(self: Box<Self>) {
+        let (home, waker) = (self.home.clone(), self.waker.clone());
+        // There is only one executor, so the channel isn't full.
+        _ = home.send(self);
+        waker.wake();
+    }
+}
+
+impl Lending {
+    pub(in crate::node::group) fn new(setup: ExecutionSetup) -> Self {
+        let (home, sent_back) = bounded(1);
+        Self {
+            executor: Some(Box::new(Executor {
+                replies: TransmitBatch::new(),
+                failure: None,
+                node: setup.node,
+                home,
+                waker: setup.waker.clone(),
+                inline: Inline::new(setup),
+            })),
+            arrivals: Backlog::default(),
+            sent_back,
+            has_returned: false,
+            is_report_requested: false,
+        }
+    }
+
+    fn inline(&self) -> Option<&Inline> {
+        Some(&self.executor.as_ref()?.inline)
+    }
+}
+
+impl Execution for Lending {
+    fn push(&mut self, job: Job) {
+        match &mut self.executor {
+            Some(executor) => executor.inline.push(job),
+            None => self.arrivals.push(job),
+        }
+    }
+
+    fn advance(&mut self, _: Mark) -> Result<Option<Box<Executor>>, RunError> {
+        let Some(executor) = &mut self.executor else {
+            return Ok(None);
+        };
+        self.has_returned = false;
+        if !executor.inline.collect(&mut executor.replies)? {
+            return Ok(None);
+        }
+        self.arrivals = executor.inline.backlog().continuation();
+        Ok(self.executor.take())
+    }
+
+    fn take_back(
+        &mut self,
+        executor: Option<Box<Executor>>,
+        replies: &mut TransmitBatch,
+    ) -> Result<bool, RunError> {
+        if self.executor.is_some() {
+            return Ok(false);
+        }
+        self.has_returned = executor.is_none();
+        let Some(executor) = executor.or_else(|| self.sent_back.try_recv().ok()) else {
+            return Ok(false);
+        };
+
+        let executor = self.executor.insert(executor);
+        if let Some(error) = executor.failure.take() {
+            return Err(error);
+        }
+        executor.inline.append(&mut self.arrivals);
+        for reply in executor.replies.drain() {
+            replies.push(reply.socket, reply.to, reply.packet);
+        }
+        Ok(true)
+    }
+
+    fn on_replies_sent(&mut self, now: Instant) {
+        if let Some(executor) = &mut self.executor {
+            executor.inline.on_replies_sent(now);
+        }
+    }
+
+    fn take_progress(&mut self) -> Option<ApplyProgress> {
+        self.executor.as_mut()?.inline.take_progress()
+    }
+
+    fn has_work(&self) -> bool {
+        self.inline()
+            .is_some_and(|inline| self.has_returned || inline.has_work())
+    }
+
+    fn may_sleep(&self, _: &dyn Fn() -> bool) -> bool {
+        true
+    }
+
+    fn resume(&self) {}
+
+    fn request_report(&mut self) {
+        self.is_report_requested = true;
+    }
+
+    fn take_report(&mut self) -> Option<Report> {
+        let inline = self.inline().filter(|_| self.is_report_requested)?;
+        let report = inline.report()?;
+        self.is_report_requested = false;
+        Some(report)
+    }
+
+    fn counters(&self) -> Vec<(String, u64)> {
+        self.inline()
+            .map_or(&self.arrivals, Inline::backlog)
+            .counters()
+    }
+
+    /// Waits for a run that is still going, because it uses the node's files.
+    fn finish(&mut self) -> Result<(), RunError> {
+        if self.executor.is_none() {
+            self.executor = self.sent_back.recv().ok();
+        }
+        let failure = self.executor.as_mut().and_then(|it| it.failure.take());
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+impl Drop for Lending {
+    fn drop(&mut self) {
+        _ = self.finish();
+    }
+}
