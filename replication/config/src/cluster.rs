@@ -200,7 +200,8 @@ impl Durability {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Threads {
-    /// [`Threads::Two`] on a machine with at least four cores, otherwise [`Threads::One`].
+    /// [`Threads::Two`] on a machine with at least four cores or with `realtime`, otherwise
+    /// [`Threads::One`].
     #[default]
     Auto,
     /// A single thread, which avoids a hand-off and suits operations that take microseconds.

@@ -10,9 +10,16 @@ use hovercraft_runtime::client::Class;
 
 use crate::harness::{Cluster, GUARD, counter};
 
-/// Counts writes, each of which waits while the test holds the gate.
+/// A call waits while the test holds its gate.
+#[derive(Default)]
+struct Gates {
+    apply: RwLock<()>,
+    hash: RwLock<()>,
+}
+
+/// Counts writes.
 struct Gated {
-    gate: Arc<RwLock<()>>,
+    gates: Arc<Gates>,
     writes: u8,
 }
 
@@ -22,7 +29,7 @@ impl StateMachine for Gated {
     }
 
     fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
-        drop(self.gate.read());
+        drop(self.gates.apply.read());
         self.writes += 1;
         reply.write(&[self.writes]);
     }
@@ -33,21 +40,44 @@ impl StateMachine for Gated {
         vec![self.writes]
     }
 
+    fn state_hash(&self) -> Option<u64> {
+        drop(self.gates.hash.read());
+        Some(self.writes.into())
+    }
+
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.writes = snapshot[0];
         Ok(())
     }
 }
 
-#[test]
-fn heartbeats_go_on_during_each_hung_write_and_none_is_lost_or_repeated() {
-    let gate = Arc::new(RwLock::new(()));
-    let shared = Arc::clone(&gate);
+fn start() -> (Cluster<Gated>, Arc<Gates>) {
+    let gates = Arc::default();
+    let shared = Arc::clone(&gates);
     let adapt = |config: &mut ClusterConfig| config.fan_out = FanOut::Unicast;
     let cluster = Cluster::with_service(3, adapt, move || Gated {
-        gate: Arc::clone(&shared),
+        gates: Arc::clone(&shared),
         writes: 0,
     });
+    (cluster, gates)
+}
+
+#[test]
+fn a_node_answers_although_the_hash_for_its_status_hangs() {
+    let (cluster, gates) = start();
+    cluster.converge();
+    let _held = gates.hash.write().unwrap();
+    cluster.until(|| {
+        let statuses = cluster.statuses();
+        statuses
+            .iter()
+            .all(|it| counter(it, "runtime.takeovers") > 0)
+    });
+}
+
+#[test]
+fn heartbeats_go_on_during_each_hung_write_and_none_is_lost_or_repeated() {
+    let (cluster, gates) = start();
     let counts = |name: &str| -> Vec<u64> {
         let statuses = cluster.statuses();
         statuses.iter().map(|it| counter(it, name)).collect()
@@ -59,7 +89,7 @@ fn heartbeats_go_on_during_each_hung_write_and_none_is_lost_or_repeated() {
     for round in 0..3 {
         cluster.converge();
         let before = counts("runtime.takeovers");
-        let held = gate.write().unwrap();
+        let held = gates.apply.write().unwrap();
         client.submit_as(Class::Write, b"first").unwrap();
         cluster.until(|| {
             client.wait(std::time::Duration::ZERO).unwrap();

@@ -250,10 +250,13 @@ impl Driver {
             process.peer_datagrams(),
             exited_peers,
         );
+        let executor = group.advance(now, process)?;
+        // Before a takeover, so that buffers go back on the thread that has received them.
+        process.release_datagrams();
         Ok(Some(Turn {
             now,
             has_unread: unread.from_clients || unread.from_peers,
-            executor: group.advance(now, process)?,
+            executor,
         }))
     }
 

@@ -1,7 +1,7 @@
 //! The interface between the protocol and the network.
 //!
-//! A [`Datapath`] serves a fixed set of sockets for one thread. It moves opaque datagrams in
-//! batches, and may lose any of them.
+//! A [`Datapath`] serves a fixed set of sockets for one thread at a time. It moves opaque
+//! datagrams in batches, and may lose any of them.
 //!
 //! The conformance suite checks these invariants:
 //!

@@ -35,6 +35,11 @@ impl Spin {
         }
 
         if now >= self.contention.check_at {
+            // A node's network moves between two threads, whose statistics can't be compared.
+            let thread = std::thread::current().id();
+            if self.schedstat.take_if(|it| it.thread != thread).is_some() {
+                self.contention = Contention::default();
+            }
             let schedstat = self.schedstat.get_or_insert_with(SchedStat::of_this_thread);
             self.contention.check(now, schedstat.run_queue_time());
         }
@@ -114,17 +119,23 @@ impl Contention {
 }
 
 #[derive(Debug)]
-struct SchedStat(Option<File>);
+struct SchedStat {
+    file: Option<File>,
+    thread: std::thread::ThreadId,
+}
 
 impl SchedStat {
     fn of_this_thread() -> Self {
-        Self(File::open("/proc/thread-self/schedstat").ok())
+        Self {
+            file: File::open("/proc/thread-self/schedstat").ok(),
+            thread: std::thread::current().id(),
+        }
     }
 
     fn run_queue_time(&self) -> Duration {
         let mut text = [0; 80];
         let len = self
-            .0
+            .file
             .as_ref()
             .and_then(|file| file.read_at(&mut text, 0).ok())
             .unwrap_or(0);
@@ -225,6 +236,10 @@ mod tests {
         assert_eq!(run_queue_nanos(b""), None);
         let schedstat = SchedStat::of_this_thread();
         assert!(schedstat.run_queue_time() <= schedstat.run_queue_time());
-        assert_eq!(SchedStat(None).run_queue_time(), Duration::ZERO);
+        let missing = SchedStat {
+            file: None,
+            ..schedstat
+        };
+        assert_eq!(missing.run_queue_time(), Duration::ZERO);
     }
 }

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use hovercraft_admin::start::Startup;
-use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_config::{ClusterConfig, Durability, Threads};
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
@@ -189,9 +189,9 @@ impl Group {
             }
         }
 
-        // At real-time priority, a spare thread could not preempt the service on a single core.
-        let has_apply_thread =
-            config.threads.uses_two_threads(cores) || (config.realtime && cores == 1);
+        // A spare thread can't preempt a service that has its own real-time priority.
+        let has_apply_thread = config.threads.uses_two_threads(cores)
+            || (config.realtime && (config.threads == Threads::Auto || cores == 1));
         let setup = ExecutionSetup {
             applier,
             snapshot_store: snapshot_store.handle(),

@@ -311,6 +311,12 @@ impl Process {
         &self.from_peers
     }
 
+    /// The batches may borrow memory that the datapath needs for the next datagrams.
+    pub(super) fn release_datagrams(&mut self) {
+        self.from_peers.clear();
+        self.from_clients.clear();
+    }
+
     /// Queues a datagram for a peer or the aggregator until [`Process::transmit`].
     pub(super) fn send_to_peer(&mut self, to: Address, packet: Bytes, is_urgent: bool) {
         let batch = if is_urgent {
@@ -366,9 +372,6 @@ impl Process {
             self.counters.sleeps += 1;
         }
 
-        // The batches may borrow memory that the datapath needs for the next datagrams.
-        self.from_peers.clear();
-        self.from_clients.clear();
         self.sockets.defer(GROUP_REQUESTS, can_bodies_wait);
 
         let wake = self

@@ -249,8 +249,12 @@ impl Inline {
         self.progress.take()
     }
 
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(self.applier, ApplierSlot::Ready(_))
+    }
+
     pub(super) fn has_work(&self) -> bool {
-        matches!(self.applier, ApplierSlot::Ready(_)) && !self.is_waiting
+        self.is_ready() && !self.is_waiting
     }
 
     pub(super) fn report(&self) -> Option<Report> {

@@ -31,6 +31,9 @@ pub(in crate::node::group) struct Lending {
 pub(in crate::node) struct Executor {
     inline: Inline,
     replies: TransmitBatch,
+    /// A report calls the service, so it too is made in a run.
+    is_report_requested: bool,
+    report: Option<Report>,
     failure: Option<RunError>,
     node: NodeId,
     home: Sender<Box<Self>>,
@@ -40,7 +43,14 @@ pub(in crate::node) struct Executor {
 impl Executor {
     pub(in crate::node) fn run(&mut self) {
         // Another thread may own the node by now, so a panic can't end it by unwinding.
-        let run = AssertUnwindSafe(|| self.inline.run(&mut self.replies));
+        let run = AssertUnwindSafe(|| {
+            self.inline.run(&mut self.replies)?;
+            if self.can_report() {
+                self.report = self.inline.report();
+                self.is_report_requested = false;
+            }
+            Ok(())
+        });
         match catch_unwind(run) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => self.failure = Some(error),
@@ -51,6 +61,10 @@ impl Executor {
                 });
             }
         }
+    }
+
+    fn can_report(&self) -> bool {
+        self.is_report_requested && self.inline.is_ready()
     }
 
     /// Returns to the node after another thread has taken over the network.
@@ -68,6 +82,8 @@ impl Lending {
         Self {
             executor: Some(Box::new(Executor {
                 replies: TransmitBatch::new(),
+                is_report_requested: false,
+                report: None,
                 failure: None,
                 node: setup.node,
                 home,
@@ -79,10 +95,6 @@ impl Lending {
             has_returned: false,
             is_report_requested: false,
         }
-    }
-
-    fn inline(&self) -> Option<&Inline> {
-        Some(&self.executor.as_ref()?.inline)
     }
 }
 
@@ -99,7 +111,8 @@ impl Execution for Lending {
             return Ok(None);
         };
         self.has_returned = false;
-        if !executor.inline.collect(&mut executor.replies)? {
+        executor.is_report_requested |= std::mem::take(&mut self.is_report_requested);
+        if !executor.inline.collect(&mut executor.replies)? && !executor.can_report() {
             return Ok(None);
         }
         self.arrivals = executor.inline.backlog().continuation();
@@ -141,8 +154,9 @@ impl Execution for Lending {
     }
 
     fn has_work(&self) -> bool {
-        self.inline()
-            .is_some_and(|inline| self.has_returned || inline.has_work())
+        self.executor.as_ref().is_some_and(|executor| {
+            self.has_returned || self.is_report_requested || executor.inline.has_work()
+        })
     }
 
     fn may_sleep(&self, _: &dyn Fn() -> bool) -> bool {
@@ -156,16 +170,14 @@ impl Execution for Lending {
     }
 
     fn take_report(&mut self) -> Option<Report> {
-        let inline = self.inline().filter(|_| self.is_report_requested)?;
-        let report = inline.report()?;
-        self.is_report_requested = false;
-        Some(report)
+        self.executor.as_mut()?.report.take()
     }
 
     fn counters(&self) -> Vec<(String, u64)> {
-        self.inline()
-            .map_or(&self.arrivals, Inline::backlog)
-            .counters()
+        match &self.executor {
+            Some(executor) => executor.inline.backlog().counters(),
+            None => self.arrivals.counters(),
+        }
     }
 
     /// Waits for a run that is still going, because it uses the node's files.
