@@ -103,7 +103,8 @@ section! {
         /// `hovercraft-<uid>/group-<group>` in the system's temporary directory.
         pub runtime_dir: Option<PathBuf> = None;
         /// Whether a node runs its network I/O and its service on one thread or two. `auto` uses
-        /// two if the machine has at least 4 cores. A durable node that starts with tables uses two.
+        /// two if the machine has at least 4 cores, or with `realtime`. A slow operation stops
+        /// heartbeats in neither case.
         pub threads: Threads = Threads::default();
         /// Maximum number of worker threads for slow reads, and for the requests of a
         /// partitioned service. Workers start on demand. Defaults to the number of cores minus
@@ -118,7 +119,7 @@ section! {
         /// poll for less time when it isn't paying off.
         pub spin_us: u64 = Self::SPIN_US_DEFAULT, range 0..=1000 * HOUR_MS;
         /// Runs each node's network thread at real-time priority (`SCHED_RR`), if the system allows
-        /// it. On a single-threaded node, this includes the service.
+        /// it. With `threads = "one"`, this includes the service.
         pub realtime: bool = false, see "../operations/operating.md#busy-machines";
         /// How the leader picks the node that replies to a request: the one with the fewest pending
         /// replies, or any eligible node at random.

@@ -65,8 +65,9 @@ section! {
         /// How much the log grows before a durable node takes a snapshot, in bytes. Each entry
         /// counts as its request plus 85 bytes, and the value is capped at 1/8 of the disk. Expect
         /// the log to use about twice this much disk space, plus up to three 64 MiB segments. A
-        /// service with tables takes a checkpoint after 1/32 of this amount, and retains a quarter
-        /// of it (at least one segment) for lagging peers.
+        /// service with tables takes a checkpoint after 1/32 to 1/4 of this amount, or more if its
+        /// other fields are larger, and retains a quarter of it (at least one segment) for lagging
+        /// peers.
         pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes,
             range 1 << 10..=1 << 40, common true;
         /// Memory budget of a node, in bytes, excluding the service's state in memory. It sizes the
