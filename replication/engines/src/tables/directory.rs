@@ -73,7 +73,7 @@ impl Directory {
             path: path.to_owned(),
             handle: File::open(path).map_err(|error| io_error_at(path, error))?,
             activity: Arc::clone(activity),
-            cache: Arc::new(Cache::with_capacity_bytes(activity.cache_bytes())),
+            cache: Arc::new(Cache::with_capacity_bytes(activity.block_cache_bytes())),
             descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
             readers: Readers::default(),
             warm_up: OnceLock::new(),

@@ -27,6 +27,7 @@ mod file;
 mod prefetched;
 mod read_ahead;
 mod readers;
+mod row_cache;
 mod run;
 mod runs;
 mod scrub;

@@ -19,6 +19,7 @@ use super::file::{
 };
 use super::prefetched::{Lookup, Prefetched};
 use super::read_ahead::ReadAhead;
+use super::row_cache::RowCache;
 use super::run::{KeyRange, Run};
 
 const FORMAT: u16 = 1;
@@ -44,6 +45,7 @@ pub(super) struct Runs {
     pub(super) runs: Vec<Run>,
     /// `None` until a commit has supplied it.
     pub(super) live: Option<Live>,
+    pub(super) rows: Arc<RowCache>,
     prefetched: Prefetched,
     read_ahead: ReadAhead,
     recent: OnceLock<usize>,
@@ -124,6 +126,7 @@ impl Runs {
             directory: Arc::clone(directory),
             runs: Vec::new(),
             live: None,
+            rows: Arc::default(),
             prefetched: Prefetched::default(),
             read_ahead: ReadAhead::default(),
             recent: OnceLock::new(),
@@ -135,6 +138,7 @@ impl Runs {
         Self {
             runs: self.runs.clone(),
             live: self.live.clone(),
+            rows: Arc::clone(&self.rows),
             ..Self::empty(&self.directory)
         }
     }
@@ -152,6 +156,15 @@ impl Runs {
             });
             fitting.count()
         })
+    }
+
+    /// The row cache can't tell which rows are old, so it's only used while none is.
+    pub(super) fn may_cache_rows(&self) -> bool {
+        self.recent() == self.runs.len()
+    }
+
+    fn cached(&self, key: &[u8], hash: u64) -> Option<&[u8]> {
+        self.rows.get(key, hash).filter(|_| self.may_cache_rows())
     }
 
     pub(super) fn encode_manifest(&self) -> Vec<u8> {
@@ -196,12 +209,14 @@ impl Runs {
         Ok(self.find(key, bloom_hash(key))?.is_some())
     }
 
-    /// Returns `None` if no file's range covers `key`.
+    /// Returns `None` if no file's range covers `key`, or its row is cached.
     pub(super) fn register_prefetch(&self, table: TableId, key: &[u8]) -> Option<Arc<Lookup>> {
         let key = prefixed(table, key);
         self.candidates(&key).next()?;
         let hash = bloom_hash(&key);
-        Some(self.prefetched.insert(key, hash))
+        self.cached(&key, hash)
+            .is_none()
+            .then(|| self.prefetched.insert(key, hash))
     }
 
     /// Runs or awaits a prefetch.
@@ -319,6 +334,12 @@ impl Version for Runs {
         let key = prefixed(table, key);
         let hash = bloom_hash(&key);
 
+        if let Some(value) = self.cached(&key, hash) {
+            return Ok(Some(StoredValue {
+                bytes: Bytes::copy_from_slice(value),
+                is_old: false,
+            }));
+        }
         if let Some(lookup) = self.prefetched.get(&key, hash)
             && let Some(value) = self
                 .directory

@@ -12,6 +12,7 @@ use hovercraft_core::table::{Batch, TableId, TableSize};
 
 use super::directory::{Directory, Purpose};
 use super::file::{ENTRY_OVERHEAD, Entry, FileWriter, SortedFile};
+use super::row_cache::RowCacheBuilder;
 use super::run::Run;
 use super::runs::{Live, PREFIX_LEN, Runs, prefixed};
 
@@ -143,8 +144,18 @@ impl Tree {
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
     ) -> Result<u64, StorageError> {
+        let newest = self.newest();
+        let continues_import = newest.live.is_none() && !newest.runs.is_empty();
+        let is_cached = !continues_import && newest.may_cache_rows();
+        let cache_bytes = if is_cached {
+            self.directory.activity().row_cache_bytes()
+        } else {
+            0
+        };
+        drop(newest);
         let mut batch = NewRun {
             tree: self,
+            rows: RowCacheBuilder::new(cache_bytes),
             file_bytes: self.file_bytes(),
             files: Vec::new(),
             writer: None,
@@ -157,8 +168,10 @@ impl Tree {
             mut files,
             writer,
             live,
+            rows,
             ..
         } = batch;
+        let rows = Arc::new(rows.finish(&self.newest().rows));
         files.extend(writer.map(FileWriter::finish).transpose()?);
         let bytes = files.iter().map(|file| file.info().len).sum();
 
@@ -177,6 +190,7 @@ impl Tree {
                     runs.runs.insert(0, run);
                 }
             }
+            runs.rows = rows;
             runs.live = live.or(runs.live.take());
         })?;
         Ok(bytes)
@@ -358,6 +372,7 @@ struct NewRun<'a> {
     file_bytes: u64,
     files: Vec<Arc<SortedFile>>,
     writer: Option<FileWriter>,
+    rows: RowCacheBuilder,
     live: Option<Live>,
 }
 
@@ -380,12 +395,14 @@ impl Batch for NewRun<'_> {
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
         for (key, value) in changes {
+            let key = prefixed(table, &key);
+            self.rows.push(&key, value.as_deref());
             let mut writer = match self.writer.take() {
                 Some(writer) => writer,
                 None => FileWriter::create(&self.tree.directory, self.purpose())?,
             };
             writer.push(Entry {
-                key: prefixed(table, &key),
+                key,
                 value: value.map(|value| value[..].into()),
             })?;
             if writer.weight() < self.file_bytes {

@@ -206,9 +206,14 @@ impl Activity {
         }
     }
 
-    /// Returns the engine's cache limit in bytes.
-    pub fn cache_bytes(&self) -> u64 {
-        self.cache_bytes
+    /// The capacity of the cache for the files' blocks.
+    pub fn block_cache_bytes(&self) -> u64 {
+        self.cache_bytes - self.row_cache_bytes()
+    }
+
+    /// The capacity of the cache for the rows of the latest checkpoints.
+    pub fn row_cache_bytes(&self) -> u64 {
+        self.cache_bytes / 4
     }
 
     /// Returns how many bytes a starting engine may read into the page cache: half of the memory.

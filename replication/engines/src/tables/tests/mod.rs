@@ -200,6 +200,35 @@ fn the_engine_agrees_with_its_model_and_old_versions_stay() {
 }
 
 #[test]
+fn committed_rows_are_found_without_reading_a_file_unless_the_commit_has_failed() {
+    let place = Place::new();
+    let engine = place.open(false).unwrap();
+    let put = |key: u8, value: &'static [u8], result: Result<(), StorageError>| {
+        engine.commit(&mut |batch| {
+            batch.retain(&[TableSize {
+                id: 1,
+                len: 3,
+                bytes: 12,
+            }]);
+            batch.write(1, &mut [(vec![key], Some(value.into()))].into_iter())?;
+            result.clone()
+        })
+    };
+    put(0, b"first", Ok(())).unwrap();
+    put(1, b"old", Ok(())).unwrap();
+    let earlier = engine.version();
+    put(1, b"new", Ok(())).unwrap();
+    put(2, b"two", Ok(())).unwrap();
+    put(1, b"lost", Err(StorageError::Full("full".into()))).unwrap_err();
+
+    assert_eq!(earlier.get(1, &[1]), Ok(Some("old".into())));
+    assert_eq!(engine.version().get(1, &[1]), Ok(Some("new".into())));
+    assert_eq!(engine.version().get(1, &[2]), Ok(Some("two".into())));
+    let counters = engine.tree.directory().activity().counters();
+    assert_eq!(counters.reads, 0);
+}
+
+#[test]
 fn files_that_the_engine_has_not_written_are_left_alone() {
     let place = filled(1);
     let strays =
