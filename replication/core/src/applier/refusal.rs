@@ -52,8 +52,7 @@ pub(super) fn incompatible_client_hello(
     let mut reason = format!("{}. Difference: {difference}", incompatible_client(active));
 
     let len_max = (hello_len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
-    let end = (0..=len_max).rfind(|offset| reason.is_char_boundary(*offset));
-    reason.truncate(end.unwrap_or(0));
+    reason.truncate(reason.floor_char_boundary(len_max));
     reason
 }
 

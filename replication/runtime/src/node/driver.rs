@@ -154,7 +154,8 @@ impl Driver {
 
     /// Runs until the node is asked to stop or fails.
     pub fn run(self, realtime: bool) -> Result<(), RunError> {
-        let (node, period) = (self.group.me().node(), self.takeover_period);
+        let node = self.group.me().node();
+        let period = self.takeover_period;
         let needs_spare = !self.group.has_apply_thread();
         let baton = &Baton::default();
         let serve = move |first: Option<Box<Self>>| {

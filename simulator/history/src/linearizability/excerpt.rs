@@ -101,11 +101,7 @@ fn format_operation<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
 fn truncated_debug(value: &impl std::fmt::Debug) -> String {
     let mut text = format!("{value:?}");
     if text.len() > VALUE_BYTES_MAX {
-        let end = (0..=VALUE_BYTES_MAX)
-            .rev()
-            .find(|&end| text.is_char_boundary(end))
-            .unwrap_or(0);
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(VALUE_BYTES_MAX));
         text.push_str("...");
     }
     text

@@ -24,7 +24,7 @@ const SMALL_TABLE_INTERVALS: u64 = 2;
 /// during the checkpoint, which would slow down a steady stream of new rows.
 const PATIENT_CHANGE_INTERVALS: u64 = 3;
 
-/// What a checkpoint would save.
+/// The work that a checkpoint would save.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unsaved {
     pub(super) wal: Growth,

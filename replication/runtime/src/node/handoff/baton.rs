@@ -151,7 +151,7 @@ mod loom_tests {
         }
     }
 
-    /// What the driver holds. The next call can start only once the last one has come back.
+    /// Stands for the driver. The next call can start only once the last one has come back.
     struct Turns {
         calls: u32,
         returned: Option<mpsc::Receiver<()>>,

@@ -69,7 +69,8 @@ impl Executor {
 
     /// Returns to the node after another thread has taken over the network.
     pub(in crate::node) fn send_back(self: Box<Self>) {
-        let (home, waker) = (self.home.clone(), self.waker.clone());
+        let home = self.home.clone();
+        let waker = self.waker.clone();
         // There is only one executor, so the channel isn't full.
         _ = home.send(self);
         waker.wake();
