@@ -63,7 +63,8 @@ fn a_fill_of_several_rounds_writes_every_row() {
 fn only_cold_rows_are_read_from_the_disk() {
     require!(emulated_disk::PREREQUISITE, emulated_disk::check());
     for service in ["kv", "typed"] {
-        let options = format!("--disk cloud --nodes 1 --service {service} --rows 20000");
+        // A smaller table would stay in the node's own memory.
+        let options = format!("--disk cloud --nodes 1 --service {service} --rows 100000");
         let reads = |finished: &Finished, phase| {
             finished.good();
             let of_scrubber = SCRUBBER_READS_MAX / figure(finished, phase, "operations");
