@@ -163,7 +163,7 @@ fn run_transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     }
 
     // The authorizer would reject our own COMMIT.
-    connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
+    connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     connection.execute_batch("COMMIT")?;
     Ok(result)
 }
@@ -175,14 +175,14 @@ fn begin_transaction(flags: OpenFlags) -> rusqlite::Result<Connection> {
     // The request's files are thread-local, so worker threads couldn't reach them.
     connection.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
     connection.execute_batch("PRAGMA foreign_keys = ON; BEGIN")?;
-    connection.authorizer(Some(authorize));
+    connection.authorizer(Some(authorize))?;
 
     let mut steps = 0;
     let is_exhausted = move || {
         steps += STEPS_PER_PROGRESS_CHECK;
         steps > STEPS_MAX
     };
-    connection.progress_handler(STEPS_PER_PROGRESS_CHECK, Some(is_exhausted));
+    connection.progress_handler(STEPS_PER_PROGRESS_CHECK, Some(is_exhausted))?;
     Ok(connection)
 }
 

@@ -148,12 +148,12 @@ pub mod workload;
 #[cfg(feature = "program")]
 pub use clap;
 
-/// The version of `rand` that request generators use.
+/// The version of `rand` that request generators use. Here, `Rng` is the trait that has `random` and
+/// `random_range`.
 #[cfg(any(feature = "program", feature = "simulator"))]
 pub mod rand {
-    /// The trait that has `random`, `random_range` and `random_bool`.
-    pub use ::rand::RngExt as Rng;
-    pub use ::rand::*;
+    #[doc(no_inline)]
+    pub use ::rand::{RngExt as Rng, *};
 }
 
 #[cfg(feature = "program")]
