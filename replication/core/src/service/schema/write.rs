@@ -23,7 +23,7 @@ pub(crate) fn encode_older<T: Serialize>(
         cursor: mapping.root_cursor(new_variants),
         filter: Unfiltered,
     };
-    encoding.encode_with_capacity(&InOlderLayout { value, place }, 256)
+    encoding.encode_with_capacity(&InOlderLayout { value, place }, 1024)
 }
 
 /// Serializes each table of `value` that isn't in a new field, and as little else as possible. The
@@ -94,6 +94,8 @@ struct InOlderLayout<'a, F, T: ?Sized> {
 }
 
 impl<F: Filter, T: Serialize + ?Sized> Serialize for InOlderLayout<'_, F, T> {
+    // For a number, the call would cost more than writing it.
+    #[inline(always)]
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Self { value, place } = *self;
         if place.filter.keeps_nothing() {
