@@ -147,7 +147,7 @@ mutations! {
         "A node does not sync the directory entries of new tables and their label";
     LaterChangesDropped "later-changes-dropped" "docs/internals/protocol/snapshots.md#tables"
         "A checkpoint also discards changes made after it";
-    RepairNotStored "repair-not-stored" "docs/internals/protocol/restart.md"
+    RepairNotStored "repair-not-stored" "docs/internals/protocol/repair.md"
         "A node does not persist repaired entries";
 
     QueueUnbounded "queue-unbounded" "docs/internals/protocol/invariants.md#bounded-queues"

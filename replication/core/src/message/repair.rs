@@ -1,4 +1,4 @@
-//! Recovering entries lost from a disk (docs/internals/protocol/restart.md).
+//! Recovering entries lost from a disk (docs/internals/protocol/repair.md).
 
 use bytes::Bytes;
 use hovercraft_multicast::message::{Reader, Writer};

@@ -1,4 +1,4 @@
-//! Bit rot, and restoring data that no member can supply. See docs/internals/protocol/restart.md.
+//! Bit rot, and restoring data that no member can supply. See docs/internals/protocol/repair.md.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Handlers for a node that is repairing its storage. It neither votes nor executes, and appears
-//! down to clients. See docs/internals/protocol/restart.md.
+//! down to clients. See docs/internals/protocol/repair.md.
 
 use super::{commands, messages, snapshot_store};
 use crate::id::MemberId;

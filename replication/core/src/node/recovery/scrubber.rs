@@ -1,4 +1,4 @@
-//! Finds disk damage before the data is needed. See docs/internals/protocol/restart.md.
+//! Finds disk damage before the data is needed. See docs/internals/protocol/repair.md.
 //!
 //! The scrubber works in *passes*, each of which reads everything that a restart would read. It
 //! proceeds in small steps to leave disk bandwidth for writes. If it finds a damaged snapshot or

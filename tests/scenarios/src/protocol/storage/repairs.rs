@@ -1,6 +1,6 @@
 //! Corruption that nodes discover at startup.
 //!
-//! See docs/internals/protocol/restart.md.
+//! See docs/internals/protocol/repair.md.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Repairs disk damage found at startup by fetching the lost data from other members. The design
 //! follows "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). See
-//! docs/internals/protocol/restart.md.
+//! docs/internals/protocol/repair.md.
 //!
 //! The storage layer knows the term of every entry, even if the entry itself is unreadable. Because
 //! an index and a term identify an entry, any member can supply a copy, and no leader is needed.
