@@ -78,8 +78,10 @@
 //! | Topic | Page | API |
 //! |---|---|---|
 //! | Your first service | `docs/guide/tutorial.md` | [`#[service]`](macro@service) |
-//! | Methods, errors, timers and events | `docs/guide/services.md` | [`Context`], [`methods`] |
-//! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`], [`client`] |
+//! | Methods and errors | `docs/guide/services.md` | [`Context`] |
+//! | Clients | `docs/guide/clients.md` | [`client`], [`methods`] |
+//! | Timers, events and sessions | `docs/guide/timers.md` | [`Context`] |
+//! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
 //! | Expensive requests | `docs/guide/parallel.md` | [`Table::read_view`] |

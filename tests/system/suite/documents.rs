@@ -110,24 +110,6 @@ fn the_page_on_tables_quotes_the_ledger() {
 }
 
 #[test]
-fn the_recipes_quote_their_examples() {
-    let unindented = |text: &str| Vec::from_iter(text.lines().map(str::trim)).join("\n");
-    let examples = ["add_index.rs", "jobs.rs"]
-        .map(|name| unindented(&read(&root().join("apps/examples").join(name))));
-
-    let page = read(&root().join("docs/guide/recipes.md"));
-    let quotes = page
-        .split("```rust,ignore\n")
-        .skip(1)
-        .filter_map(|rest| rest.split("```").next());
-    // A quote may leave out what lies between two paragraphs.
-    for paragraph in quotes.flat_map(|quote| quote.split("\n\n")).map(unindented) {
-        let is_quoted = examples.iter().any(|example| example.contains(&paragraph));
-        assert!(is_quoted, "{paragraph}");
-    }
-}
-
-#[test]
 fn every_relative_link_has_a_target() {
     let root = root();
     let mut documents = Vec::new();

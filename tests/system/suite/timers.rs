@@ -1,4 +1,4 @@
-//! A backlog of timers. See docs/guide/services.md#late-timers.
+//! A backlog of timers. See docs/guide/timers.md#late-timers.
 
 #[path = "../src/bin/jobs/alarms.rs"]
 mod alarms;

@@ -89,8 +89,8 @@ impl SmallDisk {
 
     /// Total bytes available to `node`, including those it has `used`.
     pub(super) fn usable(&mut self, node: Option<&Node>, used: u64) -> u64 {
-        // The sizing formula from docs/guide/tables.md: three copies of the state, plus the WAL and
-        // the reserve.
+        // The sizing formula from docs/operations/capacity.md#disk: three copies of the state, plus
+        // the WAL and the reserve.
         let capacity = 3 * self.largest_state + SMALL_DISK.size / 2;
         let Some(other) = &mut self.competitor else {
             return capacity;

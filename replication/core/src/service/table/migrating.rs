@@ -24,7 +24,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// replicated state, so it survives restarts.
 ///
 /// You don't need this just to add a field with a default. For an example, see
-/// `docs/guide/tables.md` in the source repository.
+/// `docs/guide/migrations.md` in the source repository.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "K: Message + Ord, Old: Message, New: Message")]
 pub struct MigratingTable<K, Old, New> {

@@ -26,7 +26,7 @@ use crate::service::{Message, decode, encode, encode_row, type_name};
 /// keys, and refuses to run if their encoding sorts differently, as it does for times, decimals and
 /// `Reverse`. Values are called *rows*, and may gain fields in later versions.
 ///
-/// See `docs/guide/tables.md` in the source repository for indexes, transactions and disk space.
+/// See `docs/guide/tables.md` in the source repository for indexes, queues and the quota.
 ///
 /// ```
 /// # use hovercraft_core::table::Table;
