@@ -7,7 +7,7 @@
 //! are inside one of the client's methods.
 //!
 //! In a forked child, a client reconnects on first use. Its session and any operations in flight
-//! stay with the parent (docs/guide/embedding.md#forks-and-runtimes).
+//! stay with the parent (docs/guide/clients.md#forks-and-runtimes).
 //!
 //! ```no_run
 //! use hovercraft_config::ClusterConfig;
