@@ -103,8 +103,8 @@ section! {
         /// `hovercraft-<uid>/group-<group>` in the system's temporary directory.
         pub runtime_dir: Option<PathBuf> = None;
         /// Whether a node runs its network I/O and its service on one thread or two. `auto` uses
-        /// two if the machine has at least 4 cores, or with `realtime`. A slow operation stops
-        /// heartbeats in neither case.
+        /// two if the machine has at least 4 cores, or with `realtime`. A slow operation doesn't
+        /// stop heartbeats, except with both `one` and `realtime`.
         pub threads: Threads = Threads::default();
         /// Maximum number of worker threads for slow reads, and for the requests of a
         /// partitioned service. Workers start on demand. Defaults to the number of cores minus
@@ -214,10 +214,11 @@ pub enum Threads {
 
 impl Threads {
     #[doc(hidden)]
-    pub fn uses_two_threads(self, cores: usize) -> bool {
+    pub fn uses_two_threads(self, cores: usize, realtime: bool) -> bool {
+        // A spare thread can't preempt a service that has its own real-time priority.
         match self {
-            Self::Auto => cores >= 4,
-            Self::One => false,
+            Self::Auto => cores >= 4 || realtime,
+            Self::One => cores == 1 && realtime,
             Self::Two => true,
         }
     }

@@ -156,12 +156,14 @@ impl Driver {
     pub fn run(self, realtime: bool) -> Result<(), RunError> {
         let node = self.group.me().node();
         let period = self.takeover_period;
-        let needs_spare = !self.group.has_apply_thread();
+        let needs_spare = self.group.lends_executor();
         let baton = &Baton::default();
         let serve = move |first: Option<Box<Self>>| {
             // Peers wait on this thread's votes and acknowledgements.
             minimize_wake_latency(realtime);
-            Activity::mark_execution_thread();
+            if needs_spare {
+                Activity::mark_execution_thread();
+            }
             let _guard = CloseOnDrop(baton);
             let takeovers = iter::from_fn(|| baton.take_over(period)).map(|it| (it, true));
             let mut shifts = first.map(|it| (it, false)).into_iter().chain(takeovers);

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use hovercraft_admin::start::Startup;
-use hovercraft_config::{ClusterConfig, Durability, Threads};
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
@@ -51,7 +51,6 @@ pub(super) struct Group {
     local: Attachment,
     node: Node,
     execution: Box<dyn Execution>,
-    has_apply_thread: bool,
     snapshot_store: SnapshotThread,
     stale_store: StaleStoreMark,
     publisher: Publisher,
@@ -189,9 +188,7 @@ impl Group {
             }
         }
 
-        // A spare thread can't preempt a service that has its own real-time priority.
-        let has_apply_thread = config.threads.uses_two_threads(cores)
-            || (config.realtime && (config.threads == Threads::Auto || cores == 1));
+        let has_apply_thread = config.threads.uses_two_threads(cores, config.realtime);
         let setup = ExecutionSetup {
             applier,
             snapshot_store: snapshot_store.handle(),
@@ -213,7 +210,6 @@ impl Group {
             local: local.attach(endpoint.waker(), config.client_options().timeout),
             node,
             execution,
-            has_apply_thread,
             snapshot_store,
             stale_store: StaleStoreMark::new(directory, stale_store),
             publisher,
@@ -235,8 +231,9 @@ impl Group {
         self.node.me()
     }
 
-    pub(super) fn has_apply_thread(&self) -> bool {
-        self.has_apply_thread
+    /// Whether [`Group::advance`] can return an executor.
+    pub(super) fn lends_executor(&self) -> bool {
+        self.execution.lends_executor()
     }
 
     pub(super) fn is_leader(&self) -> bool {

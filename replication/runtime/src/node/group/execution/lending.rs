@@ -120,6 +120,10 @@ impl Execution for Lending {
         Ok(self.executor.take())
     }
 
+    fn lends_executor(&self) -> bool {
+        true
+    }
+
     fn take_back(
         &mut self,
         executor: Option<Box<Executor>>,

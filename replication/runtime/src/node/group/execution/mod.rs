@@ -194,17 +194,25 @@ pub(super) trait Execution: Send {
     /// thread, returns the executor for the caller to run.
     fn advance(&mut self, load: Mark) -> Result<Option<Box<Executor>>, RunError>;
 
+    /// Whether [`Execution::advance`] can return an executor. If not, the next two methods have
+    /// nothing to do.
+    fn lends_executor(&self) -> bool {
+        false
+    }
+
     /// Takes back `executor` after its run, or else one that was sent back.
     ///
     /// If it returns `true`, the caller must send `replies` and call
     /// [`Execution::on_replies_sent`].
     fn take_back(
         &mut self,
-        executor: Option<Box<Executor>>,
-        replies: &mut TransmitBatch,
-    ) -> Result<bool, RunError>;
+        _executor: Option<Box<Executor>>,
+        _replies: &mut TransmitBatch,
+    ) -> Result<bool, RunError> {
+        Ok(false)
+    }
 
-    fn on_replies_sent(&mut self, now: Instant);
+    fn on_replies_sent(&mut self, _now: Instant) {}
 
     fn take_progress(&mut self) -> Option<ApplyProgress>;
 

@@ -286,7 +286,7 @@ impl ApplyThread {
         count: usize,
         inbox: &mut Inbox<'_>,
     ) -> Result<usize, RunError> {
-        let first = batch.len().saturating_sub(count);
+        let len_before = batch.len();
         if self.applier.is_cold() {
             // The batch may now go on indefinitely, so workers can't wait for its end.
             while self.advance_workers()? {}
@@ -297,7 +297,8 @@ impl ApplyThread {
             }
         }
 
-        Ok(prefetch(&mut self.applier, batch, batch.len() - first))
+        let added = batch.len() - len_before;
+        Ok(prefetch(&mut self.applier, batch, count + added))
     }
 
     /// Waits for the next item by polling, yielding and finally blocking. Returns `Empty` if a

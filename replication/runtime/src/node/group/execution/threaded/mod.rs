@@ -13,9 +13,8 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use hovercraft_core::applier::Work;
 use hovercraft_core::id::NodeId;
-use r2p2::Instant;
 use r2p2::wire::Mark;
-use r2p2_udp::{Clock, TransmitBatch};
+use r2p2_udp::Clock;
 
 use self::apply::{ApplyThread, BATCH_MAX, Item, Shared};
 use self::deferral::Deferral;
@@ -167,16 +166,6 @@ impl Execution for Threaded {
         }
         Ok(None)
     }
-
-    fn take_back(
-        &mut self,
-        _: Option<Box<Executor>>,
-        _: &mut TransmitBatch,
-    ) -> Result<bool, RunError> {
-        Ok(false)
-    }
-
-    fn on_replies_sent(&mut self, _: Instant) {}
 
     fn take_progress(&mut self) -> Option<ApplyProgress> {
         let pending = self.shared.progress.try_lock().ok()?.take()?;

@@ -13,6 +13,7 @@ use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply};
 use hovercraft_core::snapshot::MemorySnapshotStore;
 use r2p2::wire::{BundleWriter, Session};
 use r2p2::{Address, Digest, Instant};
+use r2p2_udp::TransmitBatch;
 
 use super::*;
 use crate::metrics::telemetry::{Recorder, StageTimes};
