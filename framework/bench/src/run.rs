@@ -24,6 +24,8 @@ use super::trial::{Bench, Trial, UNCERTAIN_FOOTNOTE, format_latency};
 /// many operations in flight.
 #[derive(clap::Args, Debug)]
 #[command(
+    // Long enough for several checkpoints.
+    mut_arg("duration", |duration| duration.default_value("10")),
     after_help = "Exit code 1 if the result is not usable.\n\nExamples:\n  hovercraft bench run \
                   --rate 20k                       3 nodes, Poisson arrivals\n  hovercraft bench \
                   run --window 8 --mode raft           closed loop, 8 operations per client\n  \

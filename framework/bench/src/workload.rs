@@ -139,7 +139,7 @@ impl WorkloadOptions {
         reply_size: 8,
         service_time: ServiceTime::Fixed { us: 0.0 },
         reads: 0.0,
-        records: 10_000,
+        records: 200_000,
         value_size: None,
     };
 

@@ -39,13 +39,17 @@ fn http_is_compared_with_a_server_that_has_no_nodes() {
 fn redis_and_kv_are_measured_with_and_without_replicas() {
     require!("linux", has_linux());
     require!("redis", runs("redis-server --version"));
-    let rounds = one_round("against-redis --cpu none --clients 2 --window 4");
+    let has_replicas = |options: &str| -> Vec<bool> {
+        one_round(&format!("against-redis --cpu none --window 4 {options}"))
+            .iter()
+            .map(|round| round["all_us"].as_f64() > round["busiest_us"].as_f64())
+            .collect()
+    };
 
-    let has_replicas = |round: &Value| round["all_us"].as_f64() > round["busiest_us"].as_f64();
+    assert_eq!(has_replicas("--clients 2"), [false, true, true]);
     assert_eq!(
-        rounds.iter().map(has_replicas).collect::<Vec<_>>(),
-        [false, true, false, true],
-        "{rounds:?}"
+        has_replicas("--clients 2 --durability memory"),
+        [false, true, false, true]
     );
 }
 

@@ -6,7 +6,9 @@ use hovercraft_measure::operations::{Mix, Operation, Operations, Ycsb};
 use hovercraft_measure::popularity::Popularity;
 use hovercraft_measure::tcp::RequestProtocol;
 
+/// The records of YCSB. Each is stored in three forms of 1 kB, on up to seven nodes of one machine.
 const RECORDS: u64 = 10_000;
+const SET_KEYS: u64 = 200_000;
 const RECORD_LEN: usize = 1000;
 const SCAN_RECORDS_MAX: u64 = 10;
 const FIELDS: usize = 10;
@@ -58,7 +60,7 @@ pub enum Workload {
     F,
     /// YCSB-E with the cheapest scan: one ZRANGE.
     Range,
-    /// SET with values of 24 bytes.
+    /// SET of 200,000 keys, with values of 24 bytes.
     Set,
 }
 
@@ -96,19 +98,19 @@ pub struct Load {
 impl Load {
     /// Creates the load. If `wait_for_replica` is set, every write is followed by `WAIT 1`.
     pub fn new(workload: Workload, wait_for_replica: bool) -> Self {
-        let (mix, popularity) = match workload.ycsb() {
-            Some(ycsb) => (ycsb.mix(), ycsb.popularity()),
+        let (mix, popularity, records) = match workload.ycsb() {
+            Some(ycsb) => (ycsb.mix(), ycsb.popularity(), RECORDS),
             None => {
                 let updates = Mix {
                     update: 1.0,
                     ..Mix::default()
                 };
-                (updates, Popularity::Uniform)
+                (updates, Popularity::Uniform, SET_KEYS)
             }
         };
         Self {
             workload,
-            operations: Operations::new(mix, popularity, RECORDS, 1, 0, 1),
+            operations: Operations::new(mix, popularity, records, 1, 0, 1),
             wait_for_replica,
         }
     }

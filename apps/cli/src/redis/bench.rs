@@ -26,8 +26,8 @@ const PAPER_SERIAL_SHARE: f64 = 1.0 / 8.0;
 /// Compare clusters with plain Redis, and with Redis using two replicas and `WAIT 1`.
 ///
 /// The workloads are SET and YCSB A to F. Costs are CPU time per operation. A node's cost includes
-/// its Redis server, and the total includes the front end. All systems keep their data only in
-/// memory.
+/// its Redis server, and the total includes the front end. All systems sync each write to disk
+/// before they reply, unless you pass --memory.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
     /// Cluster sizes to measure.
@@ -60,6 +60,9 @@ pub(super) struct Args {
         value_parser = clap::value_parser!(u64).range(1..=3600)
     )]
     duration: u64,
+    /// Keep all data only in memory.
+    #[arg(long)]
+    memory: bool,
     /// Plot the YCSB-E results in this SVG file.
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
@@ -85,8 +88,8 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
          |\n|---|---|---|---|---|---|",
     );
 
-    let baseline = System::start_redis(0, directory)?.measure("Redis", args)?;
-    System::start_redis(2, directory)?.measure("Redis, WAIT 1", args)?;
+    let baseline = System::start_redis(0, args, directory)?.measure("Redis", args)?;
+    System::start_redis(2, args, directory)?.measure("Redis, WAIT 1", args)?;
 
     let new_line = |name: &str| Line {
         name: name.to_owned(),
@@ -101,8 +104,8 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
     }
 
     for &nodes in &args.nodes {
-        let scans =
-            System::start_cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
+        let scans = System::start_cluster(nodes, args, directory)?
+            .measure(&format!("{nodes} nodes"), args)?;
         throughput
             .points
             .push((nodes.into(), scans.ops_per_second / baseline.ops_per_second));
@@ -164,7 +167,7 @@ struct System {
 
 impl System {
     /// Starts a plain Redis server and its replicas.
-    fn start_redis(replicas: usize, directory: &Path) -> Result<Self> {
+    fn start_redis(replicas: usize, args: &Args, directory: &Path) -> Result<Self> {
         let mut system = Self::default();
         system.pid_groups.push(Vec::new());
 
@@ -180,6 +183,10 @@ impl System {
                 &port.to_string(),
             ]);
             command.args(["--dbfilename", &format!("{number}.rdb")]);
+            if !args.memory {
+                command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+                command.args(["--appenddirname", &format!("{replicas}-{number}")]);
+            }
 
             if number == 0 {
                 system.port = port;
@@ -201,7 +208,7 @@ impl System {
     }
 
     /// Starts a cluster with `hovercraft up`.
-    fn start_cluster(nodes: u8, directory: &Path) -> Result<Self> {
+    fn start_cluster(nodes: u8, args: &Args, directory: &Path) -> Result<Self> {
         let mut system = Self::default();
         let mut up = Command::new(std::env::current_exe()?);
         up.args([
@@ -209,12 +216,12 @@ impl System {
             "--app",
             "redis",
             "--json",
-            "--memory",
             "--nodes",
             &nodes.to_string(),
             "--dir",
         ])
-        .arg(directory.join("up"));
+        .arg(directory.join(format!("up-{nodes}")))
+        .args(args.memory.then_some("--memory"));
         let ready: Value = serde_json::from_str(&system.spawn(&mut up, "ready")?)?;
 
         let front_end = &ready["front_end"];

@@ -15,6 +15,7 @@ use hovercraft::Class;
 use hovercraft_bench::cgroups::{Cgroup, Controller, Resource};
 use hovercraft_bench::scale::resources::{Allowance, Resources, parse_cpu};
 use hovercraft_bench::trial::generator_failure;
+use hovercraft_commands::args::DurabilityArg;
 use hovercraft_commands::output::{Failure, pluralize};
 use hovercraft_commands::processes::{Events, Process};
 use hovercraft_measure::generator::{self, Observer, Options, Request, Requests, Target};
@@ -28,8 +29,9 @@ use super::servers::{self, Scratch, at, exchange, free_ports, wait_until};
 
 /// Compare the key-value store with Redis, at equal pipeline depth and with equal CPU quotas.
 ///
-/// Every server process gets the same share of a core, like a small machine of its own, and keeps
-/// its data in memory. Needs redis-server, and root unless you pass --cpu none.
+/// Every server process gets the same share of a core, like a small machine of its own. With `sync`,
+/// Redis syncs its append-only file before it replies. Needs redis-server, and root unless you pass
+/// --cpu none.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  hovercraft bench against-redis\n  hovercraft bench against-redis \
@@ -87,8 +89,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         args.window
     );
 
+    let mut systems = SYSTEMS.to_vec();
+    if args.rounds.durability != DurabilityArg::Memory {
+        // An unreplicated node can't use a disk.
+        systems.retain(|(_, system)| !matches!(system, System::Kv { nodes: 1 }));
+    }
     args.rounds
-        .compare(&load, "client", &SYSTEMS, |system, events| {
+        .compare(&load, "client", &systems, |system, events| {
             // These outlive the servers, because only an empty cgroup can be removed.
             let mut cgroups = Vec::new();
             match system {
@@ -101,7 +108,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 impl Args {
     fn measure_redis(&self, replicas: usize, cgroups: &mut Vec<Cgroup>) -> Result<Sample, Failure> {
         let scratch = Scratch::new()?;
-        let (processes, master) = start_redis(replicas, scratch.path())?;
+        let (processes, master) = start_redis(replicas, self.rounds.durability, scratch.path())?;
         let pids: Vec<u32> = processes.iter().map(Process::pid).collect();
         self.limit_cpu(&pids, cgroups)?;
 
@@ -128,7 +135,7 @@ impl Args {
         events: &Events,
     ) -> Result<Sample, Failure> {
         // Spinning would use up a node's quota.
-        let cluster = KvCluster::start(nodes, self.cpu.is_none(), events)?;
+        let cluster = KvCluster::start(nodes, self.rounds.durability, self.cpu.is_none(), events)?;
         let pids = cluster.pids();
         self.limit_cpu(&pids, cgroups)?;
 
@@ -174,7 +181,16 @@ impl Args {
 }
 
 /// Returns the processes and the master's address, once all replicas are in sync.
-fn start_redis(replicas: usize, scratch: &Path) -> Result<(Vec<Process>, Address), Failure> {
+fn start_redis(
+    replicas: usize,
+    durability: DurabilityArg,
+    scratch: &Path,
+) -> Result<(Vec<Process>, Address), Failure> {
+    let persistence: &[&str] = match durability {
+        DurabilityArg::Memory => &["--appendonly", "no"],
+        DurabilityArg::Os => &["--appendonly", "yes", "--appendfsync", "no"],
+        DurabilityArg::Sync => &["--appendonly", "yes", "--appendfsync", "always"],
+    };
     let ports = free_ports(1 + replicas)?;
     let mut processes = Vec::new();
     for (number, port) in ports.iter().enumerate() {
@@ -182,7 +198,9 @@ fn start_redis(replicas: usize, scratch: &Path) -> Result<(Vec<Process>, Address
         let mut command = Command::new("redis-server");
         command
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
-            .args(["--save", "", "--appendonly", "no"])
+            .args(persistence)
+            // A rewrite runs in a child process, whose CPU time we wouldn't see.
+            .args(["--save", "", "--auto-aof-rewrite-percentage", "0"])
             // By default, the master waits 5 s for more replicas before it syncs the first.
             .args(["--repl-diskless-sync-delay", "0", "--dir"])
             .arg(&directory);

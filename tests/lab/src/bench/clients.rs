@@ -87,7 +87,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 fn measure(args: &Args, caller: Caller, events: &Events) -> Result<Sample, Failure> {
-    let cluster = KvCluster::start(3, true, events)?;
+    let cluster = KvCluster::start(3, args.rounds.durability, true, events)?;
     let options = cluster.client_options();
     let sets: Arc<[Bytes]> = rounds::sets().into();
     let in_flight = usize::from(args.in_flight);

@@ -107,7 +107,7 @@ fn measure(args: &Args, server: Server, script: &Path, events: &Events) -> Resul
             None
         }
         Server::FrontEnd => {
-            let cluster = KvCluster::start(3, true, events)?;
+            let cluster = KvCluster::start(3, args.rounds.durability, true, events)?;
             command.args(["http", "--app", "kv", "--listen", "127.0.0.1:0"]);
             command.args(["--timeout", TIMEOUT, "--config"]);
             command.arg(cluster.config_file());

@@ -16,7 +16,7 @@ use hovercraft_commands::local::{self, LocalCluster};
 use hovercraft_commands::output::{Failure, Table, group_digits, pluralize, say, tell};
 use hovercraft_commands::processes::{Events, NodeCommand, Process};
 use hovercraft_commands::reports;
-use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClientOptions, Durability};
 use hovercraft_kv::Request;
 use hovercraft_measure::latencies::Latencies;
 use hovercraft_measure::machine::Machine;
@@ -24,7 +24,7 @@ use hovercraft_platform::process;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-const RECORDS: u64 = 10_000;
+const RECORDS: u64 = 200_000;
 pub(super) const VALUE: &str = "twenty-four bytes a pair";
 /// Coprime to [`RECORDS`]. Writing the keys in order would favor an ordered store.
 const KEY_STRIDE: u64 = 7919;
@@ -50,15 +50,18 @@ pub(super) struct RoundsArgs {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = 5,
+        default_value_t = 3,
         value_parser = clap::value_parser!(u32).range(1..=100)
     )]
     rounds: u32,
-    /// Warm-up time before each measurement, in seconds.
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "0.5")]
-    warm_up: Duration,
-    /// Duration of each measurement, in seconds.
+    /// Which failures an acknowledged write survives.
+    #[arg(long, value_enum, default_value = "sync")]
+    pub(super) durability: DurabilityArg,
+    /// Warm-up time before each measurement, in seconds. It also creates the records.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "2")]
+    warm_up: Duration,
+    /// Duration of each measurement, in seconds. It should span several checkpoints.
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "10")]
     duration: Duration,
     /// Print the result as one JSON object.
     #[arg(long)]
@@ -101,9 +104,10 @@ impl RoundsArgs {
             .map(|(&(name, _), rounds)| Row::new(name, rounds, &samples[0]))
             .collect();
         let load = format!(
-            "{} records of {} B; {load}; {} of {} s",
+            "{} records of {} B; {}; {load}; {} of {} s",
             group_digits(RECORDS),
             VALUE.len(),
+            Durability::from(self.durability).name(),
             pluralize(self.rounds.into(), "round"),
             self.duration.as_secs_f64()
         );
@@ -267,7 +271,7 @@ fn table(rows: &[Row<'_>], front: &str) -> Table {
     table
 }
 
-/// Node processes of the key-value store, with their data in memory. Dropping it kills them.
+/// Node processes of the key-value store. Dropping it kills them.
 #[derive(Debug)]
 pub(super) struct KvCluster {
     cluster: LocalCluster,
@@ -277,7 +281,12 @@ pub(super) struct KvCluster {
 impl KvCluster {
     /// Starts one unreplicated node, or a replicated cluster of several, and waits until it's
     /// ready.
-    pub(super) fn start(nodes: u16, may_spin: bool, events: &Events) -> Result<Self, Failure> {
+    pub(super) fn start(
+        nodes: u16,
+        durability: DurabilityArg,
+        may_spin: bool,
+        events: &Events,
+    ) -> Result<Self, Failure> {
         let mode = if nodes == 1 {
             ModeArg::Unreplicated
         } else {
@@ -285,7 +294,7 @@ impl KvCluster {
         };
         let files = ClusterFiles::temporary()?;
         let config_file = files.config();
-        let group = GroupArgs::new(mode, nodes, DurabilityArg::Memory);
+        let group = GroupArgs::new(mode, nodes, durability);
         let (mut config, ports) = group.config(None, &files)?;
         if !may_spin {
             config.spin_us = 0;
