@@ -12,6 +12,7 @@ use hovercraft_kv::Kv;
 use hovercraft_kv::checked::Load;
 
 fn main() -> ExitCode {
+    hovercraft_engines::install();
     let mut kv = AnyApp::new("kv", |_| Ok(Kv::default()));
     kv.checked = Some(Box::new(|in_flight| Box::new(Load::new(in_flight))));
 

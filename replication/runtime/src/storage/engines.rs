@@ -13,8 +13,8 @@ static INSTALLED: OnceLock<&'static dyn Engines> = OnceLock::new();
 
 /// The databases that hold a durable node's manifest and tables.
 ///
-/// The implementation is in the separate `hovercraft-engines` crate, so that in-memory applications
-/// such as the demo don't compile a database.
+/// The implementation is in the separate `hovercraft-engines` crate, so that the crates above this
+/// one needn't wait for the databases to compile.
 pub trait Engines: Sync {
     /// See [`FileSystem::open_database`](hovercraft_core::file_system::FileSystem::open_database).
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
