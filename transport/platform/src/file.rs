@@ -105,6 +105,14 @@ pub fn read_from_disk(file: &File, to: &mut [u8], offset: u64) -> io::Result<()>
     file.read_exact_at(to, offset)
 }
 
+/// Returns whether [`own_blocks_read`](crate::thread::own_blocks_read) counts the reads of the file
+/// system that holds `file`. Finds out by reading the first byte of `file` from the disk.
+pub fn counts_blocks_read(file: &File) -> bool {
+    prefer_linux!(file::read_direct(file, 0..page_size(), &mut [0], 0).unwrap_or(false));
+    _ = file;
+    false
+}
+
 pub(crate) fn page_size() -> u64 {
     // SAFETY: the call accesses no memory.
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as u64

@@ -91,6 +91,14 @@ pub fn own_voluntary_switches() -> Option<u64> {
     None
 }
 
+/// Returns how many blocks the calling thread has read from a disk, if the system reports it.
+///
+/// Only [some file systems](crate::file::counts_blocks_read) count theirs.
+pub fn own_blocks_read() -> Option<u64> {
+    prefer_linux!(thread::own_blocks_read());
+    None
+}
+
 /// Minimizes the calling thread's timer slack, which defaults to 50 µs on Linux.
 pub fn exact_timers() {
     prefer_linux!(thread::exact_timers());

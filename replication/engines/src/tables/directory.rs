@@ -81,6 +81,7 @@ impl Directory {
             working_space: Mutex::new(0),
         };
         directory.lock(is_read_only)?;
+        activity.examine_file_system(&directory.manifest_path());
 
         let last_number = directory
             .list_file_numbers()?
@@ -258,6 +259,7 @@ impl Directory {
         self.claim_working_space(len);
         let result = self.replace_manifest(bytes);
         self.release_working_space(len);
+        self.activity.examine_file_system(&self.manifest_path());
         result
     }
 

@@ -1,12 +1,14 @@
 //! I/O statistics for a durable node's tables.
 
 use std::cell::Cell;
+use std::fs::File;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use hovercraft_core::storage::DiskSpace;
-use hovercraft_platform::{machine, thread};
+use hovercraft_platform::{file, machine, thread};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -36,6 +38,8 @@ thread_local! {
 #[derive(Debug)]
 pub struct Activity {
     clock: Clock,
+    /// Unset until there is a file to try.
+    counts_blocks_read: OnceLock<bool>,
     /// In nanoseconds of `clock`, or 0 if no read has waited yet.
     last_miss_at: AtomicU64,
     /// The value of `reads` at which the misses so far no longer pay for prefetching.
@@ -82,6 +86,7 @@ impl Activity {
     pub(super) fn new(cache_bytes: u64) -> Self {
         Self {
             clock: Clock::new(),
+            counts_blocks_read: OnceLock::new(),
             last_miss_at: AtomicU64::new(0),
             cold_until_read: AtomicU64::new(0),
             cache_bytes,
@@ -112,15 +117,30 @@ impl Activity {
         IS_EXECUTING.set(true);
     }
 
+    /// Finds out how to recognize a read from the disk, unless that is known. `path` is one of the
+    /// tables' files, and may be missing.
+    pub fn examine_file_system(&self, path: &Path) {
+        if self.counts_blocks_read.get().is_none()
+            && let Ok(file) = File::open(path)
+        {
+            _ = self.counts_blocks_read.set(file::counts_blocks_read(&file));
+        }
+    }
+
     /// Calls `read`, and returns its result and whether it waited for the disk.
     ///
-    /// A cached read is slow too if its row is large, or if its thread is preempted. Mistaking that
-    /// for a disk read would start the reader threads, which then preempt even more reads. So a
-    /// read must also have blocked. Finding that out takes system calls, which only the reads
-    /// after a slow one make.
+    /// A cached read is slow too if its row is large, or if its thread is preempted or waits for a
+    /// lock. Mistaking that for a disk read would start the reader threads, which then cause even
+    /// more of both. So the system must also have counted a disk read. Finding that out takes
+    /// system calls, which only the reads after a slow one make.
     pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
         let examined_left = EXAMINED_READS_LEFT.get();
-        let switches_before = (examined_left > 0).then(thread::own_voluntary_switches);
+        let count_waits = match self.counts_blocks_read.get() {
+            Some(true) => thread::own_blocks_read,
+            // This includes waits for a lock. Some sandboxes always report 0.
+            _ => || thread::own_voluntary_switches().filter(|switches| *switches > 0),
+        };
+        let waits_before = (examined_left > 0).then(count_waits);
 
         let started_at = self.clock.now();
         let result = read();
@@ -134,16 +154,13 @@ impl Activity {
         }
         EXAMINED_READS_LEFT.set(EXAMINED_READS);
 
-        let has_blocked = match switches_before {
-            None => false,
-            // Some systems don't count switches, and some sandboxes always report 0.
-            Some(None | Some(0)) => true,
-            Some(before) => before != thread::own_voluntary_switches(),
-        };
-        if has_blocked {
+        // On a system that counts nothing, every slow read is a miss.
+        let is_miss =
+            waits_before.is_some_and(|before| before.is_none() || before != count_waits());
+        if is_miss {
             self.count_miss(now, elapsed);
         }
-        (result, has_blocked)
+        (result, is_miss)
     }
 
     fn count_miss(&self, now: Instant, wait: Duration) {

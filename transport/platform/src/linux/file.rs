@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use super::thread::own_usage;
+use super::thread::own_blocks_read;
 use crate::check;
 
 pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
@@ -59,10 +59,6 @@ pub(crate) fn read_direct(
         }
         _ => Ok(false),
     }
-}
-
-fn own_blocks_read() -> Option<libc::c_long> {
-    Some(own_usage()?.ru_inblock)
 }
 
 pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {

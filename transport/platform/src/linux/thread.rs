@@ -13,7 +13,11 @@ pub(crate) fn own_voluntary_switches() -> Option<u64> {
     u64::try_from(own_usage()?.ru_nvcsw).ok()
 }
 
-pub(super) fn own_usage() -> Option<libc::rusage> {
+pub(crate) fn own_blocks_read() -> Option<u64> {
+    u64::try_from(own_usage()?.ru_inblock).ok()
+}
+
+fn own_usage() -> Option<libc::rusage> {
     // SAFETY: the struct only contains integers.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: the call only writes to `usage`.

@@ -1,6 +1,8 @@
 //! Checks what the engine does when its reads have to wait for the disk.
 
+use hovercraft_platform::file::{counts_blocks_read, read_from_disk};
 use hovercraft_runtime::metrics::TableCounters;
+use prerequisites::{holds, require};
 
 use super::*;
 use crate::tables::extent::Extent;
@@ -8,14 +10,20 @@ use crate::tables::extent::Extent;
 const ROWS: u64 = 400;
 const ROW_LEN: u64 = 1000;
 
-/// The directories in which every lookup and seek blocks for a millisecond.
+/// The directories in which every lookup and seek reads from the disk, and takes a millisecond.
 static SLOW: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 pub(in crate::tables) fn delay(path: &Path) {
     if SLOW.lock().unwrap().contains(path) {
-        let (_sender, never) = crossbeam_channel::bounded::<()>(0);
-        _ = never.recv_timeout(Duration::from_millis(1));
+        let manifest = fs::File::open(path.join(directory::MANIFEST)).unwrap();
+        read_from_disk(&manifest, &mut [0], 0).unwrap();
+        block();
     }
+}
+
+fn block() {
+    let (_sender, never) = crossbeam_channel::bounded::<()>(0);
+    _ = never.recv_timeout(Duration::from_millis(1));
 }
 
 fn on_slow_disk<T>(place: &Place, read: impl FnOnce() -> T) -> T {
@@ -218,6 +226,30 @@ fn each_pass_of_an_export_reads_every_byte_ahead_once() {
             assert!(number > 0 || read.len() < lens.len());
         }
         assert_eq!(read, lens);
+    }
+}
+
+#[test]
+fn a_wait_for_a_lock_does_not_make_the_tables_cold() {
+    let place = Place::new();
+    for is_new in [true, false] {
+        let engine = place.open(false).unwrap();
+        if is_new {
+            commit(&engine, 0).unwrap();
+        }
+        let directory = engine.tree.directory();
+        let manifest = fs::File::open(directory.manifest_path()).unwrap();
+        let is_counted = counts_blocks_read(&manifest);
+        require!("disk", holds(is_counted, "TMPDIR is not on a disk"));
+
+        // A page fault of the first call may read from the disk.
+        block();
+        for _ in 0..10 {
+            directory.time_read(block);
+        }
+        assert_eq!(counters(&engine).slow_reads, 0);
+        miss(&place, &engine);
+        assert!(counters(&engine).slow_reads > 0);
     }
 }
 
