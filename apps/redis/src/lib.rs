@@ -63,7 +63,8 @@ pub fn configure(config: &mut ClusterConfig) {
         config.spin_us = 0;
     }
 
-    // A command can take seconds, and mustn't hold up heartbeats.
+    // Only the apply thread batches the entries that other nodes answer, which saves round trips to
+    // the server.
     if config.threads == Threads::Auto {
         config.threads = Threads::Two;
     }
