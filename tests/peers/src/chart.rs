@@ -12,8 +12,8 @@ use crate::systems::System;
 const MARGIN: i32 = 16;
 const ROW_HEIGHT: i32 = 20;
 const LABEL_WIDTH: i32 = 340;
-const PANEL_WIDTH: i32 = 220;
-const BAR_WIDTH_MAX: f64 = 140.0;
+const PANEL_WIDTH: i32 = 170;
+const BAR_WIDTH_MAX: f64 = 100.0;
 /// Enough for the text above the panels.
 const WIDTH_MIN: i32 = 800;
 
@@ -23,9 +23,9 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 pub fn draw(report: &Report) -> Result<String> {
     let conditions = report.conditions();
     // Each operation also has an empty row and a heading.
-    let rows_of = |operation| report.column(operation, report.in_flight()[0]).len() + 2;
+    let rows_of = |operation| report.cells(operation, report.columns()[0]).len() + 2;
     let rows = conditions.len() + Operation::ALL.map(rows_of).iter().sum::<usize>();
-    let width = WIDTH_MIN.max(LABEL_WIDTH + PANEL_WIDTH * report.in_flight().len() as i32);
+    let width = WIDTH_MIN.max(LABEL_WIDTH + PANEL_WIDTH * report.columns().len() as i32);
     let height = 2 * MARGIN + ROW_HEIGHT * rows as i32;
 
     let mut svg = String::new();
@@ -55,13 +55,13 @@ fn draw_operation(area: &Area<'_>, report: &Report, operation: Operation, top: i
         (MARGIN, top),
     )?;
 
-    for (panel, &in_flight) in (0..).zip(report.in_flight()) {
+    for (panel, &column) in (0..).zip(report.columns()) {
         let left = LABEL_WIDTH + panel * PANEL_WIDTH;
-        area.draw_text(&format!("{in_flight} in flight"), &heading, (left, top))?;
+        area.draw_text(&column.to_string(), &heading, (left, top))?;
 
-        let column = report.column(operation, in_flight);
-        let rate_max = column.iter().map(|cell| cell.rate()).fold(1.0, f64::max);
-        for (row, cell) in (1..).zip(column) {
+        let cells = report.cells(operation, column);
+        let rate_max = cells.iter().map(|cell| cell.rate()).fold(1.0, f64::max);
+        for (row, cell) in (1..).zip(cells) {
             let y = top + row * ROW_HEIGHT;
             if panel == 0 {
                 write(
@@ -89,6 +89,8 @@ fn write(area: &Area<'_>, text: &str, x: i32, y: i32) -> Result<()> {
 fn color(cell: &Cell) -> RGBColor {
     match cell.case().system {
         System::Hovercraft => RGBColor(0, 114, 178),
+        System::Typed => RGBColor(86, 180, 233),
+        System::Redis => RGBColor(213, 94, 0),
         System::Etcd => RGBColor(0, 158, 115),
         System::Hiqlite => RGBColor(230, 159, 0),
     }

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngExt, SeedableRng};
+use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// An operation fails after this long.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
-const FILL_IN_FLIGHT: u64 = 256;
+const FILL_IN_FLIGHT: u64 = 1024;
 
 /// Settings shared by all runs.
 #[derive(clap::Args, Clone, Copy, Serialize, Deserialize, Debug)]
@@ -34,33 +34,27 @@ pub struct Workload {
         value_parser = clap::value_parser!(u16).range(1..=64)
     )]
     pub load_threads: u16,
-    /// Number of records, accessed uniformly.
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 1000,
-        value_parser = clap::value_parser!(u64).range(1..=10_000_000)
-    )]
-    pub records: u64,
-    /// Size of a value in bytes. Keys are 16 bytes.
-    #[arg(
-        long,
-        value_name = "BYTES",
-        default_value_t = 24,
-        value_parser = clap::value_parser!(u16).range(1..=16_384)
-    )]
-    pub value_size: u16,
     /// Warm-up before each measurement, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 200)]
     pub warm_up_ms: u64,
-    /// Duration of each measurement, in milliseconds.
-    #[arg(
-        long,
-        value_name = "MS",
-        default_value_t = 700,
-        value_parser = clap::value_parser!(u64).range(1..)
-    )]
-    pub duration_ms: u64,
+}
+
+/// The contents of a store. The records have 16-byte keys, and are accessed uniformly.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Data {
+    pub records: u64,
+    /// Size of a value in bytes.
+    pub value_size: u16,
+}
+
+impl Data {
+    /// Values are random, because SQLite skips writes that change nothing, and Redis compresses
+    /// its snapshots.
+    pub fn value(self, rng: &mut SmallRng) -> Vec<u8> {
+        let mut value = vec![0; self.value_size.into()];
+        rng.fill_bytes(&mut value);
+        value
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -85,8 +79,11 @@ impl Operation {
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Load {
     pub workload: Workload,
+    pub data: Data,
     pub operation: Operation,
     pub in_flight: u16,
+    /// Duration of the measurement, after the warm-up.
+    pub duration_ms: u64,
 }
 
 impl Load {
@@ -120,17 +117,14 @@ pub fn key(record: u64) -> String {
 }
 
 /// Creates all records.
-pub async fn fill(store: &impl Store, workload: Workload) -> Result<()> {
+pub async fn fill(store: &impl Store, data: Data) -> Result<()> {
     let mut writers = JoinSet::new();
     for first in 0..FILL_IN_FLIGHT {
         let mut store = store.clone();
         writers.spawn(async move {
-            for record in (first..workload.records).step_by(FILL_IN_FLIGHT as usize) {
-                timeout(
-                    TIMEOUT,
-                    store.put(key(record), vec![0; workload.value_size.into()]),
-                )
-                .await??;
+            let mut rng: SmallRng = rand::make_rng();
+            for record in (first..data.records).step_by(FILL_IN_FLIGHT as usize) {
+                timeout(TIMEOUT, store.put(key(record), data.value(&mut rng))).await??;
             }
             Ok(())
         });
@@ -142,13 +136,8 @@ pub async fn fill(store: &impl Store, workload: Workload) -> Result<()> {
 pub async fn run(connections: &[impl Store], load: Load) -> Result<Measurement> {
     let tally = Arc::new(Mutex::new(Tally::new(load, Instant::now())));
     let mut callers = JoinSet::new();
-    for (seed, store) in (0..load.in_flight).zip(connections.iter().cycle()) {
-        callers.spawn(call_repeatedly(
-            store.clone(),
-            load,
-            seed.into(),
-            tally.clone(),
-        ));
+    for store in connections.iter().cycle().take(load.in_flight.into()) {
+        callers.spawn(call_repeatedly(store.clone(), load, tally.clone()));
     }
 
     // Waiting for all callers also keeps the next run from inheriting a backlog.
@@ -156,8 +145,9 @@ pub async fn run(connections: &[impl Store], load: Load) -> Result<Measurement> 
     Ok(tally.lock().unwrap().measurement())
 }
 
-async fn call_repeatedly(mut store: impl Store, load: Load, seed: u64, tally: Arc<Mutex<Tally>>) {
-    let mut rng = SmallRng::seed_from_u64(seed);
+async fn call_repeatedly(mut store: impl Store, load: Load, tally: Arc<Mutex<Tally>>) {
+    // With a fixed seed, a run would find its records cached by the run before it.
+    let mut rng: SmallRng = rand::make_rng();
     loop {
         let start = Instant::now();
         let result = call(&mut store, &load, &mut rng).await;
@@ -172,14 +162,9 @@ async fn call_repeatedly(mut store: impl Store, load: Load, seed: u64, tally: Ar
 }
 
 async fn call(store: &mut impl Store, load: &Load, rng: &mut SmallRng) -> Result<()> {
-    let record = rng.random_range(0..load.workload.records);
+    let record = rng.random_range(0..load.data.records);
     match load.operation {
-        Operation::Write => {
-            // Use random values, because SQLite skips writes that change nothing.
-            let mut value = vec![0; load.workload.value_size.into()];
-            rng.fill_bytes(&mut value);
-            timeout(TIMEOUT, store.put(key(record), value)).await?
-        }
+        Operation::Write => timeout(TIMEOUT, store.put(key(record), load.data.value(rng))).await?,
         Operation::Read => {
             let exists = timeout(TIMEOUT, store.get(key(record))).await??;
             ensure!(exists, "the record {} is missing", key(record));
@@ -257,9 +242,7 @@ impl Tally {
                 self.phase = Phase::Measuring;
                 self.phase_start = now;
             }
-            Phase::Measuring
-                if elapsed >= Duration::from_millis(self.load.workload.duration_ms) =>
-            {
+            Phase::Measuring if elapsed >= Duration::from_millis(self.load.duration_ms) => {
                 self.phase = Phase::Over;
                 self.measured = elapsed;
             }
@@ -286,12 +269,18 @@ mod tests {
 
     use super::*;
 
-    const WORKLOAD: Workload = Workload {
-        connections: 2,
-        load_threads: 1,
-        records: 300,
-        value_size: 24,
-        warm_up_ms: 0,
+    const WRITES: Load = Load {
+        workload: Workload {
+            connections: 2,
+            load_threads: 1,
+            warm_up_ms: 0,
+        },
+        data: Data {
+            records: 3000,
+            value_size: 24,
+        },
+        operation: Operation::Write,
+        in_flight: 8,
         duration_ms: 20,
     };
 
@@ -325,16 +314,7 @@ mod tests {
     #[tokio::test]
     async fn connections_share_the_operations_in_flight_and_none_is_left() {
         let stores = [Fake::default(), Fake::default()];
-        run(
-            &stores,
-            Load {
-                workload: WORKLOAD,
-                operation: Operation::Write,
-                in_flight: 8,
-            },
-        )
-        .await
-        .unwrap();
+        run(&stores, WRITES).await.unwrap();
 
         for store in stores {
             let seen = store.0.lock().unwrap();
@@ -346,29 +326,22 @@ mod tests {
     async fn reads_fail_until_the_store_is_filled() {
         let stores = [Fake::default()];
         let reads = Load {
-            workload: WORKLOAD,
             operation: Operation::Read,
             in_flight: 1,
+            ..WRITES
         };
         let empty = run(&stores, reads).await.unwrap();
         assert!(empty.failed > 0 && empty.rate == 0.0, "{empty:?}");
 
-        fill(&stores[0], WORKLOAD).await.unwrap();
-        assert_eq!(stores[0].0.lock().unwrap().keys.len(), 300);
+        fill(&stores[0], WRITES.data).await.unwrap();
+        assert_eq!(stores[0].0.lock().unwrap().keys.len(), 3000);
         assert_eq!(run(&stores, reads).await.unwrap().failed, 0);
     }
 
     #[test]
     fn bursts_that_are_rarer_than_the_duration_give_the_true_rate() {
         let start = Instant::now();
-        let mut tally = Tally::new(
-            Load {
-                workload: WORKLOAD,
-                operation: Operation::Write,
-                in_flight: 8,
-            },
-            start,
-        );
+        let mut tally = Tally::new(WRITES, start);
         let second = Duration::from_secs(1);
         for burst in 1..=3 {
             let end = start + second * burst;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use anyhow::Result;
@@ -12,6 +12,11 @@ use crate::servers;
 
 /// Number of appends that [`sync_ms`] measures.
 const SYNCS: usize = 51;
+/// How long [`settle`] observes the CPUs at a time.
+const SETTLE_SAMPLE: Duration = Duration::from_millis(100);
+const SETTLE_SAMPLES_MAX: u32 = 20;
+/// CPU time of a quiet sample, in ticks of 10 ms. Idle clusters still exchange heartbeats.
+const QUIET_TICKS: u64 = 3;
 
 #[derive(Serialize, Debug)]
 pub struct Machine {
@@ -57,6 +62,24 @@ impl fmt::Display for Machine {
             "{cpu}, {cores} cores, kernel {kernel}, load average {load}; a sync takes \
              {sync_ms:.2} ms"
         )
+    }
+}
+
+/// Waits briefly for the CPUs to become idle, so that one system's merges and snapshots don't slow
+/// down the next.
+pub async fn settle() {
+    // The first line sums all CPUs, and starts with the user, nice and system times.
+    let busy_ticks = || -> u64 {
+        let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+        let times = stat.split_whitespace().skip(1).take(3);
+        times.flat_map(str::parse::<u64>).sum()
+    };
+    for _ in 0..SETTLE_SAMPLES_MAX {
+        let before = busy_ticks();
+        tokio::time::sleep(SETTLE_SAMPLE).await;
+        if busy_ticks() <= before + QUIET_TICKS {
+            return;
+        }
     }
 }
 

@@ -4,16 +4,33 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::load::{Measurement, Operation, Workload};
+use crate::compare::Durations;
+use crate::load::{Data, Measurement, Operation, Workload};
 use crate::machine::Machine;
 use crate::systems::Case;
+
+/// The conditions that the cells of a column share.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+pub struct Column {
+    #[serde(flatten)]
+    pub data: Data,
+    pub in_flight: u16,
+}
+
+impl fmt::Display for Column {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let size = value_size(self.data);
+        write!(f, "{size}, {} in flight", grouped(self.in_flight.into()))
+    }
+}
 
 #[derive(Serialize, Debug)]
 pub struct Report {
     machine: Machine,
     versions: Vec<String>,
     workload: Workload,
-    in_flight: Vec<u16>,
+    durations: Durations,
+    columns: Vec<Column>,
     rounds: u16,
     cells: Vec<Cell>,
 }
@@ -23,29 +40,31 @@ impl Report {
         machine: Machine,
         versions: Vec<String>,
         workload: Workload,
-        in_flight: Vec<u16>,
+        durations: Durations,
+        columns: Vec<Column>,
         rounds: u16,
     ) -> Self {
         Self {
             machine,
             versions,
             workload,
-            in_flight,
+            durations,
+            columns,
             rounds,
             cells: Vec::new(),
         }
     }
 
-    pub fn add(&mut self, case: Case, in_flight: u16, measurement: Measurement) {
+    pub fn add(&mut self, case: Case, column: Column, measurement: Measurement) {
         match self
             .cells
             .iter_mut()
-            .find(|cell| cell.case == case && cell.in_flight == in_flight)
+            .find(|cell| cell.case == case && cell.column == column)
         {
             Some(cell) => cell.rounds.push(measurement),
             None => self.cells.push(Cell {
                 case,
-                in_flight,
+                column,
                 rounds: vec![measurement],
             }),
         }
@@ -56,54 +75,63 @@ impl Report {
         self.cells.iter().map(Cell::failed).sum()
     }
 
-    pub fn in_flight(&self) -> &[u16] {
-        &self.in_flight
+    pub fn columns(&self) -> &[Column] {
+        &self.columns
     }
 
-    /// Returns a column of a table, from top to bottom.
-    pub fn column(&self, operation: Operation, in_flight: u16) -> Vec<&Cell> {
+    /// Returns the cells of a column, from top to bottom.
+    pub fn cells(&self, operation: Operation, column: Column) -> Vec<&Cell> {
         self.cells
             .iter()
-            .filter(|cell| cell.case.operation == operation && cell.in_flight == in_flight)
+            .filter(|cell| cell.case.operation == operation && cell.column == column)
             .collect()
     }
 
     /// Describes what was measured, and where.
-    pub fn conditions(&self) -> [String; 4] {
+    pub fn conditions(&self) -> [String; 5] {
         let Workload {
             connections,
             load_threads,
-            records,
-            value_size,
             warm_up_ms,
-            duration_ms,
         } = self.workload;
+        let mut data: Vec<_> = self
+            .columns
+            .iter()
+            .map(|column| {
+                format!(
+                    "{} of {}",
+                    grouped(column.data.records),
+                    value_size(column.data)
+                )
+            })
+            .collect();
+        data.dedup();
         [
             format!("Machine: {}", self.machine),
             format!("Versions: {}", self.versions.join("; ")),
+            format!("Records: {}", data.join("; ")),
             format!(
-                "Load: {records} records of {value_size} B; connections: {connections}; threads: \
-                 {load_threads}"
+                "Rounds: {}; connections: {connections}; threads: {load_threads}",
+                self.rounds
             ),
             format!(
-                "Rounds: {}; each run measures {duration_ms} ms, after a warm-up of {warm_up_ms} \
-                 ms",
-                self.rounds
+                "Runs: {}, after a warm-up of {warm_up_ms} ms",
+                self.durations
             ),
         ]
     }
 
     fn write_table(&self, f: &mut fmt::Formatter<'_>, operation: Operation) -> fmt::Result {
         write!(f, "| {} per second; p99 | Durability |", operation.plural())?;
-        for in_flight in &self.in_flight {
-            write!(f, " {in_flight} in flight |")?;
+        for column in &self.columns {
+            write!(f, " {column} |")?;
         }
-        writeln!(f, "\n|---|---|{}", "---|".repeat(self.in_flight.len()))?;
+        writeln!(f, "\n|---|---|{}", "---|".repeat(self.columns.len()))?;
 
         let columns: Vec<_> = self
-            .in_flight
+            .columns
             .iter()
-            .map(|&in_flight| self.column(operation, in_flight))
+            .map(|&column| self.cells(operation, column))
             .collect();
         for (row, first) in columns[0].iter().enumerate() {
             write!(
@@ -134,12 +162,13 @@ impl fmt::Display for Report {
     }
 }
 
-/// All rounds of one case at one concurrency.
+/// All rounds of one case in one column.
 #[derive(Serialize, Debug)]
 pub struct Cell {
     #[serde(flatten)]
     case: Case,
-    in_flight: u16,
+    #[serde(flatten)]
+    column: Column,
     rounds: Vec<Measurement>,
 }
 
@@ -203,7 +232,18 @@ pub fn rounded(value: f64) -> String {
     }
 
     let unit = 10f64.powi((magnitude - 2).max(0));
-    let mut text = format!("{:.0}", (value / unit).round() * unit);
+    grouped(((value / unit).round() * unit) as u64)
+}
+
+fn value_size(data: Data) -> String {
+    match data.value_size {
+        size if size.is_multiple_of(1000) => format!("{} kB", size / 1000),
+        size => format!("{} B", grouped(size.into())),
+    }
+}
+
+fn grouped(number: u64) -> String {
+    let mut text = number.to_string();
     for position in (1..text.len().saturating_sub(2)).rev().step_by(3) {
         text.insert(position, ',');
     }
@@ -227,7 +267,13 @@ mod tests {
             .collect();
         Cell {
             case: Case::all(system, durability)[0],
-            in_flight: 1,
+            column: Column {
+                data: Data {
+                    records: 1,
+                    value_size: 24,
+                },
+                in_flight: 1,
+            },
             rounds,
         }
     }

@@ -1,5 +1,6 @@
 //! Helpers for server processes on this machine.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
@@ -15,6 +16,14 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How many lines of each log an error quotes.
 const LOG_LINES: usize = 5;
+
+/// Returns the output of `binary --version`.
+pub fn version(binary: impl AsRef<OsStr>) -> Result<String> {
+    let binary = binary.as_ref();
+    let output = std::process::Command::new(binary).arg("--version").output();
+    let output = output.with_context(|| format!("cannot run {}", binary.display()))?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
 
 /// Creates a directory in `$TMPDIR`, which is removed when dropped.
 pub fn scratch() -> Result<TempDir> {

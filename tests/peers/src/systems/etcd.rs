@@ -8,16 +8,14 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use super::Durability;
-use crate::load::{self, Load, Measurement, Store, Workload};
+use crate::load::{self, Data, Load, Measurement, Store};
 use crate::servers::{self, NODES};
 
 /// A member's database size limit in bytes. Large values would exceed the default of 2 GiB.
 const QUOTA: u64 = 16 << 30;
 
 pub fn version() -> Result<String> {
-    let output = std::process::Command::new("etcd").arg("--version").output();
-    let output = output.context("cannot run `etcd`; put a release from https://etcd.io on PATH")?;
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text = servers::version("etcd").context("put a release from https://etcd.io on PATH")?;
     let version = text
         .lines()
         .find_map(|line| line.strip_prefix("etcd Version: "));
@@ -95,9 +93,9 @@ impl Cluster {
         Ok(Client::connect([url(self.client_ports[member])], None).await?)
     }
 
-    pub async fn fill(&self, workload: Workload) -> Result<()> {
+    pub async fn fill(&self, data: Data) -> Result<()> {
         let leader = self.leader().await?;
-        load::fill(&self.connect(leader).await?.kv_client(), workload).await
+        load::fill(&self.connect(leader).await?.kv_client(), data).await
     }
 
     /// Talks to the leader directly, which saves the hop through a follower.

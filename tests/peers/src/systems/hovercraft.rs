@@ -1,30 +1,25 @@
-//! Three nodes of HovercRaft's key-value store, called through `AsyncClient`.
+//! Three HovercRaft nodes, which run either the bundled key-value store or the typed service.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, Result, bail, ensure};
+use hovercraft::client::ClientOptions;
 use hovercraft::{AsyncClient, Class, ClusterConfig};
 use hovercraft_kv::{Request, Response};
 use serde::Deserialize;
+use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use super::{Access, Case, Durability};
-use crate::load::{self, Load, Measurement, Store, TIMEOUT};
+use super::typed::AsyncRecordsClient;
+use super::{Access, Durability, System};
+use crate::load::{self, Data, Load, Measurement, Store, TIMEOUT};
 use crate::servers::{self, NODES};
 
 pub fn version(binary: &Path) -> Result<String> {
-    let output = std::process::Command::new(binary)
-        .arg("--version")
-        .output()
-        .with_context(|| {
-            format!(
-                "cannot run {}; build it with `cargo build --release`, or set --hovercraft",
-                binary.display()
-            )
-        })?;
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text = servers::version(binary)
+        .context("build HovercRaft with `cargo build --release`, or set --hovercraft")?;
     Ok(text
         .split(['(', '\n'])
         .next()
@@ -33,65 +28,80 @@ pub fn version(binary: &Path) -> Result<String> {
         .to_owned())
 }
 
-/// Measures on a new cluster. It forms within a second, and if it stayed up between runs, its
-/// frequent heartbeats would take CPU time from the other systems.
-pub async fn measure(binary: &Path, case: Case, load: Load) -> Result<Measurement> {
-    let directory = servers::scratch()?;
-    let (mut up, config) = start(binary, case.durability, directory.path()).await?;
-
-    let mut options = config.client_options();
-    options.timeout = TIMEOUT;
-    options.bundles = case.access != Access::Unbundled;
-
-    // Like the other systems, measure on connections that the fill hasn't warmed up.
-    let filler: AsyncClient = AsyncClient::connect(&options)?;
-    load::fill(&filler, load.workload).await?;
-    filler.close().await;
-
-    let connections = (0..load.connections())
-        .map(|_| AsyncClient::connect(&options))
-        .collect::<Result<Vec<AsyncClient>, _>>()?;
-    let measurement = load::run(&connections, load).await?;
-    for connection in connections {
-        connection.close().await;
-    }
-
-    // The nodes die with their parent.
-    up.kill().await?;
-    Ok(measurement)
+pub struct Cluster {
+    /// The `up` command, whose children are the nodes.
+    up: Child,
+    is_typed: bool,
+    options: ClientOptions,
+    _directory: TempDir,
 }
 
-/// Runs `hovercraft up`, and waits until its cluster is ready.
-async fn start(
-    binary: &Path,
-    durability: Durability,
-    directory: &Path,
-) -> Result<(Child, ClusterConfig)> {
-    #[derive(Deserialize)]
-    struct Ready {
-        config: PathBuf,
-    }
+impl Cluster {
+    /// Runs `up`, and waits until its cluster is ready. The typed service doesn't need `binary`.
+    pub async fn start(binary: &Path, system: System, durability: Durability) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Ready {
+            config: PathBuf,
+        }
 
-    let mut command = Command::new(binary);
-    command
-        .args(["up", "--json", "--nodes", &NODES.to_string(), "--dir"])
-        .arg(directory.join("run"))
-        .stdout(Stdio::piped());
-    if durability == Durability::Memory {
-        command.arg("--memory");
-    } else {
+        let directory = servers::scratch()?;
+        let is_typed = system == System::Typed;
+        let mut command = Command::new(binary);
+        if is_typed {
+            command = Command::new(std::env::current_exe()?);
+            command.arg("typed");
+        }
         command
-            .args(["--durability", durability.name(), "--data"])
-            .arg(directory.join("data"));
-    }
-    let mut up = servers::spawn(&mut command, directory, 0)?;
+            .args(["up", "--json", "--nodes", &NODES.to_string(), "--dir"])
+            .arg(directory.path())
+            .stdout(Stdio::piped());
+        match durability {
+            Durability::Memory => command.arg("--memory"),
+            _ => command.args(["--durability", durability.name()]),
+        };
+        let mut up = servers::spawn(&mut command, directory.path(), 0)?;
 
-    let stdout = up.stdout.as_mut().expect("it is piped");
-    let Some(line) = BufReader::new(stdout).lines().next_line().await? else {
-        bail!("`hovercraft up` has exited{}", servers::logs(directory));
-    };
-    let ready: Ready = serde_json::from_str(&line)?;
-    Ok((up, ClusterConfig::load(ready.config)?))
+        let stdout = up.stdout.as_mut().expect("it is piped");
+        let Some(line) = BufReader::new(stdout).lines().next_line().await? else {
+            bail!("`up` has exited{}", servers::logs(directory.path()));
+        };
+        let ready: Ready = serde_json::from_str(&line)?;
+        let mut options = ClusterConfig::load(ready.config)?.client_options();
+        options.timeout = TIMEOUT;
+        Ok(Self {
+            up,
+            is_typed,
+            options,
+            _directory: directory,
+        })
+    }
+
+    pub async fn fill(&self, data: Data) -> Result<()> {
+        if self.is_typed {
+            load::fill(&AsyncRecordsClient::connect(&self.options)?, data).await
+        } else {
+            load::fill(&<AsyncClient>::connect(&self.options)?, data).await
+        }
+    }
+
+    pub async fn measure(&self, access: Access, load: Load) -> Result<Measurement> {
+        let mut options = self.options.clone();
+        options.bundles = access != Access::Unbundled;
+
+        let connections = 0..load.connections();
+        if self.is_typed {
+            let clients = connections.map(|_| AsyncRecordsClient::connect(&options));
+            load::run(&clients.collect::<Result<Vec<_>, _>>()?, load).await
+        } else {
+            let clients = connections.map(|_| <AsyncClient>::connect(&options));
+            load::run(&clients.collect::<Result<Vec<_>, _>>()?, load).await
+        }
+    }
+
+    /// The nodes die with their parent.
+    pub async fn stop(mut self) -> Result<()> {
+        Ok(self.up.kill().await?)
+    }
 }
 
 impl Store for AsyncClient {

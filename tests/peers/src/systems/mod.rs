@@ -3,6 +3,8 @@
 pub mod etcd;
 pub mod hiqlite;
 pub mod hovercraft;
+pub mod redis;
+pub mod typed;
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -12,7 +14,12 @@ use crate::load::Operation;
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Serialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum System {
+    /// HovercRaft's bundled key-value store.
     Hovercraft,
+    /// A HovercRaft service with typed methods and a table.
+    Typed,
+    /// One Redis server, without replication.
+    Redis,
     Etcd,
     Hiqlite,
 }
@@ -64,10 +71,9 @@ impl Case {
     /// Returns the cases for one cluster, or none if the system doesn't offer this durability.
     pub fn all(system: System, durability: Durability) -> Vec<Self> {
         let accesses: &[Access] = match (system, durability) {
-            // The other two levels already show the effect of bundles, so skip this row to save
-            // time.
-            (System::Hovercraft, Durability::Os) => &[Access::Remote],
             (System::Hovercraft, _) => &[Access::Remote, Access::Unbundled],
+            (System::Typed, _) | (System::Redis, Durability::Sync) => &[Access::Remote],
+            (System::Redis, _) => &[],
             (System::Etcd, Durability::Memory) => &[],
             (System::Etcd, _) => &[Access::Remote],
             (System::Hiqlite, _) => &[Access::Remote, Access::InLeader],
@@ -96,6 +102,8 @@ impl Case {
     pub fn name(&self) -> String {
         let system = match (self.system, self.durability) {
             (System::Hovercraft, _) => "HovercRaft",
+            (System::Typed, _) => "HovercRaft, typed service",
+            (System::Redis, _) => "Redis (not replicated)",
             (System::Etcd, Durability::Sync) => "etcd",
             (System::Etcd, _) => "etcd without fsync",
             (System::Hiqlite, Durability::Memory) => "hiqlite cache",

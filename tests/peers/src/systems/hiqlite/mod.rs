@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 
 use self::store::Connection;
 use super::{Access, Durability};
-use crate::load::{self, Load, Measurement, Workload};
+use crate::load::{self, Data, Load, Measurement};
 use crate::servers::{self, NODES};
 
 /// The version that Cargo.toml pins.
@@ -67,16 +67,16 @@ impl Cluster {
     }
 
     /// Connects, waits until all nodes are voters, and creates the records.
-    pub async fn fill(&mut self, workload: Workload) -> Result<()> {
+    pub async fn fill(&mut self, data: Data, connections: u16) -> Result<()> {
         let members = node::members(&self.ports);
-        for _ in 0..workload.connections {
+        for _ in 0..connections {
             let connect = async || Connection::remote(&members, self.durability).await;
             let connection = servers::wait_until(self.directory.path(), connect).await?;
             self.connections.push(connection);
         }
 
         self.leader().await?;
-        self.connections[0].fill(workload).await
+        self.connections[0].fill(data).await
     }
 
     pub async fn measure(&mut self, access: Access, load: Load) -> Result<Measurement> {

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use hiqlite::macros::{CacheVariants, params};
 use hiqlite::{Client, Node};
 
-use crate::load::{self, Store, Workload};
+use crate::load::{self, Data, Store};
 use crate::servers::NODES;
 use crate::systems::Durability;
 
@@ -71,20 +71,17 @@ impl Connection {
     }
 
     /// Creates all records.
-    pub async fn fill(&self, workload: Workload) -> Result<()> {
+    pub async fn fill(&self, data: Data) -> Result<()> {
         if self.durability == Durability::Memory {
-            return load::fill(self, workload).await;
+            return load::fill(self, data).await;
         }
 
         self.client.execute(CREATE, Vec::new()).await?;
-        for first in (0..workload.records).step_by(FILL_BATCH as usize) {
-            let records = first..workload.records.min(first + FILL_BATCH);
-            let puts = records.map(|record| {
-                (
-                    PUT,
-                    params!(load::key(record), vec![0u8; workload.value_size.into()]),
-                )
-            });
+        let mut rng = rand::make_rng();
+        for first in (0..data.records).step_by(FILL_BATCH as usize) {
+            let records = first..data.records.min(first + FILL_BATCH);
+            let puts =
+                records.map(|record| (PUT, params!(load::key(record), data.value(&mut rng))));
             for result in self.client.txn(puts).await? {
                 result?;
             }
