@@ -3,30 +3,28 @@
 use anyhow::Result;
 use hovercraft::Table;
 use serde::{Deserialize, Serialize};
-use serde_bytes::ByteBuf;
 
 use crate::load::Store;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct Records {
-    /// serde would encode a `Vec<u8>` byte by byte.
-    values: Table<String, ByteBuf>,
+    values: Table<String, Vec<u8>>,
 }
 
 #[hovercraft::service]
 impl Records {
-    pub fn set(&mut self, key: String, value: ByteBuf) {
+    pub fn set(&mut self, key: String, value: Vec<u8>) {
         self.values.put(&key, &value);
     }
 
-    pub fn value(&self, key: String) -> Option<ByteBuf> {
+    pub fn value(&self, key: String) -> Option<Vec<u8>> {
         self.values.get(&key)
     }
 }
 
 impl Store for AsyncRecordsClient {
     async fn put(&mut self, key: String, value: Vec<u8>) -> Result<()> {
-        Ok(self.set(key, value.into()).await?)
+        Ok(self.set(key, value).await?)
     }
 
     async fn get(&mut self, key: String) -> Result<bool> {
