@@ -248,8 +248,8 @@ fn a_wait_for_a_lock_does_not_make_the_tables_cold() {
             directory.time_read(block);
         }
         assert_eq!(counters(&engine).slow_reads, 0);
-        miss(&place, &engine);
-        assert!(counters(&engine).slow_reads > 0);
+        on_slow_disk(&place, || directory.time_read(|| ()));
+        assert_eq!(counters(&engine).slow_reads, 1);
     }
 }
 
