@@ -2,7 +2,7 @@
 
 use std::sync::{LazyLock, OnceLock};
 
-use clap::builder::{PossibleValue, PossibleValuesParser};
+use clap::builder::{ArgPredicate, PossibleValue, PossibleValuesParser};
 use hovercraft_commands::any_app::AnyApp;
 use hovercraft_commands::catalog::catalog;
 use hovercraft_commands::requests::RequestGenerator;
@@ -108,11 +108,14 @@ pub struct WorkloadOptions {
         help_heading = "Load"
     )]
     pub reads: f64,
-    /// Number of records to preload, 1 to 10000000.
+    /// Number of records to preload, 1 to 10000000 [default: 200000, or 10000 with --value-size].
     #[arg(
         long,
         value_name = "N",
         default_value_t = WorkloadOptions::DEFAULT.records,
+        // As many of the largest values would take 12 GB on each node.
+        default_value_if("value_size", ArgPredicate::IsPresent, "10000"),
+        hide_default_value = true,
         value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX),
         help_heading = "Load"
     )]
@@ -266,6 +269,8 @@ fn parse_service_time(text: &str) -> Result<ServiceTime, String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
     use super::*;
 
     #[test]
@@ -295,6 +300,18 @@ mod tests {
         ] {
             assert!(parse_service_time(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn large_values_get_fewer_records_by_default() {
+        let records = |options: &str| {
+            let command = WorkloadOptions::augment_args(clap::Command::new("run"));
+            let matches = command.get_matches_from(format!("run {options}").split_whitespace());
+            WorkloadOptions::from_arg_matches(&matches).unwrap().records
+        };
+        assert_eq!(records(""), 200_000);
+        assert_eq!(records("--value-size 61440"), 10_000);
+        assert_eq!(records("--value-size 1000 --records 200000"), 200_000);
     }
 
     #[test]
