@@ -76,8 +76,8 @@ section! {
         /// at most 512 MiB on a durable node.
         pub memory_bytes: Option<usize> = None,
             range MEMORY_MIN..=1 << 44, see "../operations/capacity.md#memory";
-        /// Maximum number of client sessions. At the limit, a new session evicts the least recently
-        /// used one.
+        /// Maximum number of client sessions. At the limit, a new session evicts one of the client
+        /// key that has the most.
         pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;
         /// Maximum total size of the replies cached for retransmitted requests, in bytes. Must be
         /// at least `reply_max` + 128.
