@@ -47,7 +47,7 @@ pub(super) struct Health {
     /// Each follower's longest reported disk wait, in the current and the previous period.
     disk_waits: [BTreeMap<MemberId, Duration>; 2],
     disk_wait_period_end: Instant,
-    standstill_warning: Recurring,
+    has_begun_transfer: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -233,11 +233,11 @@ impl Health {
         }
     }
 
-    /// Resets the disk lag when a transfer starts. Returns whether to log it, since a failed
-    /// transfer is retried after every election timeout.
-    pub(super) fn begin_transfer(&mut self, now: Instant) -> bool {
+    /// Resets the disk lag when a transfer starts. Returns whether to log it. Only the first of a
+    /// term is logged, since a failed transfer is retried after every election timeout.
+    pub(super) fn begin_transfer(&mut self) -> bool {
         self.disk_lag = Duration::ZERO;
-        self.standstill_warning.occurs(now)
+        !std::mem::replace(&mut self.has_begun_transfer, true)
     }
 
     /// Returns a successor if the leader missed most requests in the window. Misses don't count if
@@ -358,6 +358,13 @@ mod tests {
 
     fn at(millis: u64) -> Instant {
         Instant::ZERO + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn the_first_transfer_is_logged_and_its_retries_are_not() {
+        let mut health = Health::default();
+        let are_logged = [(); 5].map(|()| health.begin_transfer());
+        assert_eq!(are_logged, [true, false, false, false, false]);
     }
 
     #[test]

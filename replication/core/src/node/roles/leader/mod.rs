@@ -859,7 +859,7 @@ impl Leader {
 
         // A successor that is no further than we are may be stuck on the same entry.
         let successor = candidate.filter(|candidate| candidate.applied > applied)?;
-        let should_log = self.health.begin_transfer(now);
+        let should_log = self.health.begin_transfer();
         if should_log {
             let what = match standstill {
                 Standstill::Hang => "the leader's disk or service is stalled",
