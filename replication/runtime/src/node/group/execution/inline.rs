@@ -153,7 +153,8 @@ impl Inline {
         {
             let jobs = self.backlog.jobs_mut();
             // A disk read takes longer than a slice, so warm tables need only one check per run.
-            if std::mem::take(&mut is_first) || applier.is_cold() {
+            let may_be_cold = std::mem::take(&mut is_first) && applier.store().is_some();
+            if may_be_cold || applier.is_cold() {
                 self.unprefetched = prefetch(applier, jobs, self.unprefetched);
             }
 

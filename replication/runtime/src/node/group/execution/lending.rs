@@ -116,7 +116,7 @@ impl Execution for Lending {
         if !executor.inline.collect(&mut executor.replies)? && !executor.can_report() {
             return Ok(None);
         }
-        self.arrivals = executor.inline.backlog().continuation();
+        self.arrivals.continue_from(executor.inline.backlog());
         Ok(self.executor.take())
     }
 

@@ -380,13 +380,10 @@ impl Backlog {
         }
     }
 
-    /// Returns an empty queue that continues this one's counters, until it is
-    /// [appended](Self::append).
-    fn continuation(&self) -> Self {
-        Self {
-            jobs: VecDeque::new(),
-            ..*self
-        }
+    /// Continues the counters of `earlier`, until this queue is [appended](Self::append) to it.
+    fn continue_from(&mut self, earlier: &Self) {
+        self.peak_len = earlier.peak_len;
+        self.replies_dropped = earlier.replies_dropped;
     }
 
     fn append(&mut self, continuation: &mut Self) {
