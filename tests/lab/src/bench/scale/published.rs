@@ -185,7 +185,11 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             workload: "ycsb-e",
             // Our scans return ten times as many records, so smaller ones keep the replies the same
             // size.
-            operations: WorkloadOptions::DEFAULT.with_value_size(100),
+            operations: {
+                let mut options = WorkloadOptions::DEFAULT.with_value_size(100);
+                options.records = 10_000;
+                options
+            },
             bottleneck: Bottleneck::Cpu,
         },
         source: Source::Graph,
