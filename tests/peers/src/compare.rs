@@ -353,7 +353,6 @@ impl Cluster {
 mod tests {
     use clap::Parser;
 
-    use super::*;
     use crate::Command;
 
     #[test]
