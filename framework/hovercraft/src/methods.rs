@@ -213,13 +213,14 @@ macro_rules! __if_tokio {
 pub mod __private {
     use std::marker::PhantomData;
 
+    pub use hovercraft_core::service::marks::{Field, Unknown, touch};
     pub use hovercraft_core::service::{Form, Method};
     pub use serde;
 
     use crate::client::CallErrorKind;
     use crate::{CallError, Context, Executed, QueryContext, Service};
 
-    /// Runs a write that returns `T`, in a transaction if that is a `Result`.
+    /// Runs a write that returns `T`, and reports a failure if that is a `Result`.
     ///
     /// The macro only sees how the type is spelled, which may be an alias. So rustc decides: it
     /// prefers the inherent `run` below, and falls back on [`Infallible::run`].
@@ -233,7 +234,7 @@ pub mod __private {
             context: &mut Context<'_, S::Event>,
             write: impl FnOnce(&mut S, &mut Context<'_, S::Event>) -> Result<T, E>,
         ) -> Result<T, E> {
-            context.transaction(state, write)
+            context.fallible_method(state, write)
         }
     }
 
@@ -244,6 +245,7 @@ pub mod __private {
             context: &mut Context<'_, S::Event>,
             write: impl FnOnce(&mut S, &mut Context<'_, S::Event>) -> T,
         ) -> T {
+            context.begin_method();
             write(state, context)
         }
     }

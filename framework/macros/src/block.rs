@@ -8,9 +8,10 @@ use syn::ext::IdentExt as _;
 use syn::{Error, Ident, ImplItem, ImplItemFn, ItemImpl, PatType, Result, Type, Visibility};
 
 use crate::companion::{Companion, Purpose};
-use crate::lints;
+use crate::marks::{self, Helpers};
 use crate::method::{Form, Method, remove_attributes, typed_parameters};
 use crate::types::{as_path, is_plain_context, is_write_context};
+use crate::{lints, transactions};
 
 /// The functions that move to the `Service` implementation unchanged.
 const CALLBACKS: [&str; 8] = [
@@ -44,6 +45,7 @@ impl Block {
     pub(crate) fn parse(mut inherent: ItemImpl) -> Result<Self> {
         let allowed_lints = lints::allowed_in(&inherent);
         let items = std::mem::take(&mut inherent.items);
+        let helpers = Helpers::of(&items);
         let mut block = Self {
             name: service_name(&inherent)?,
             inherent,
@@ -60,6 +62,13 @@ impl Block {
             }
         }
         block.check();
+
+        for item in block.inherent.items.iter_mut().chain(&mut block.trait_items) {
+            if let ImplItem::Fn(function) = item {
+                transactions::restore_fields(function, block.imports_context);
+                marks::mark(function, &helpers);
+            }
+        }
 
         // An expected lint may occur only in the items that have moved to the trait.
         if !block.trait_items.is_empty() {

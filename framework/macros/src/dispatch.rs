@@ -46,6 +46,7 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
             type Reply = #reply;
             #event
 
+            const IS_MARKED: ::core::primitive::bool = true;
             const METHODS: &'static [::hovercraft::methods::__private::Method] =
                 &[#(#descriptions),*];
 

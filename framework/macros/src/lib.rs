@@ -2,8 +2,9 @@
 //!
 //! Once `conditions` has resolved every `cfg`, `block` parses the user's code into the types of
 //! `method`. From those, `messages` generates the request and reply enums, `dispatch` the `Service`
-//! implementation, and `clients` the typed clients. The `hovercraft` crate documents the attribute,
-//! and has what the generated code calls.
+//! implementation, and `clients` the typed clients. `marks` and `transactions` adapt the user's
+//! functions to the rollback. The `hovercraft` crate documents the attribute, and has what the
+//! generated code calls.
 
 #![forbid(unsafe_code)]
 
@@ -13,8 +14,10 @@ mod companion;
 mod conditions;
 mod dispatch;
 mod lints;
+mod marks;
 mod messages;
 mod method;
+mod transactions;
 mod types;
 
 use proc_macro2::TokenStream;

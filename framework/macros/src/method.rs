@@ -379,7 +379,7 @@ fn check_signature(signature: &Signature) -> Result<()> {
 }
 
 /// Returns `None` unless the receiver is a reference to `Self`.
-fn borrows_mutably(this: &Receiver) -> Option<bool> {
+pub(crate) fn borrows_mutably(this: &Receiver) -> Option<bool> {
     match &this.kind {
         ReceiverKind::Reference(_, _, mutability) => Some(mutability.is_some()),
         ReceiverKind::Typed(_, ty) => as_reference(ty)

@@ -41,6 +41,12 @@ pub(crate) fn is_plain_context(ty: &Type) -> bool {
     reference_to(ty, "Context").is_some_and(|path| path.segments.len() == 1)
 }
 
+/// Whether `ty` is certain to borrow our `Context`, even in a helper, which may take any `&mut`.
+pub(crate) fn is_named_context(ty: &Type, imports_context: bool) -> bool {
+    reference_to(ty, "Context").is_some_and(|path| path.segments[0].ident == "hovercraft")
+        || (imports_context && is_plain_context(ty))
+}
+
 /// Whether `ty` is spelled like the context of a read. rustc checks that it is.
 pub(crate) fn is_read_context(ty: &Type) -> bool {
     reference_to(ty, "QueryContext").is_some() && !is_write_context(ty)

@@ -13,6 +13,7 @@
 //! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -20,6 +21,7 @@ use super::BoxError;
 use super::codec::{self, DecodeError, Encoding, decode, decode_request, encode_reply};
 use super::idempotency::{IdempotencyKeys, KeyUsage, KeyedWrite};
 use super::parallel::Filter;
+use super::rollback::{Call, Rollback};
 use super::schema::{
     Mapping, NewVariants, Rules, compare, decode_older, encode_older, visit_tables,
 };
@@ -29,6 +31,7 @@ use super::{
     Class, ClientId, Context, Descriptor, Machine, MethodTable, Metrics, Partitions, QueryContext,
     Reply, Service, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
+use crate::Format;
 use crate::reasons::MISCLASSIFIED;
 use crate::service::table::{LayoutsGuard, Summary, scope};
 
@@ -42,6 +45,8 @@ pub struct Typed<S> {
     pub service: S,
     idempotency_keys: IdempotencyKeys,
     active_version: ActiveVersion,
+    /// `None` until a call needs it, so that views are cheap.
+    rollback: Option<Box<Rollback>>,
 }
 
 /// How the active version relates to the one this binary implements.
@@ -63,6 +68,7 @@ impl<S: Service> Typed<S> {
             service,
             idempotency_keys: IdempotencyKeys::default(),
             active_version: ActiveVersion::Unset,
+            rollback: None,
         }
     }
 
@@ -74,6 +80,7 @@ impl<S: Service> Typed<S> {
             service,
             idempotency_keys,
             active_version: ActiveVersion::Own,
+            rollback: None,
         })
     }
 
@@ -96,6 +103,37 @@ impl<S: Service> Typed<S> {
             ActiveVersion::Older(older) if !older.knows_request::<S>(request) => None,
             _ => decode_request(request),
         }
+    }
+
+    /// Runs `call` by means of `execute`, in a transaction that a failure rolls back.
+    #[inline(always)]
+    fn run(
+        &mut self,
+        call: Call<&[u8]>,
+        context: &mut Context<'_>,
+        mut execute: impl FnMut(&mut S, &mut Context<'_>),
+    ) {
+        let _layouts = self.active_version.enter_layouts();
+        // Workers change partitions behind our back, so a journal would miss their calls.
+        if S::PARTITION_COUNT > 0 || context.format() == Format::FIRST {
+            execute(&mut self.service, context);
+        } else {
+            let rollback = self.rollback.get_or_insert_default();
+            rollback.run(&mut self.service, call, context, execute);
+        }
+    }
+
+    fn restart_rollback(&mut self) {
+        if let Some(rollback) = &mut self.rollback {
+            rollback.restart();
+        }
+    }
+
+    fn run_callback(&mut self, call: Call<&[u8]>, context: &mut Context<'_>) {
+        self.run(call, context, |service, context| {
+            call.execute(service, context);
+        });
+        context.take_has_rebuilt();
     }
 
     /// The view needs neither the idempotency keys, which reads ignore, nor the active version,
@@ -240,6 +278,33 @@ impl<S: Service> StateMachine for Typed<S> {
         self.idempotency_keys.repeat_reply(&write, reply)
     }
 
+    fn has_rolled_back(&self) -> bool {
+        match &self.active_version {
+            ActiveVersion::Previous(previous) => previous.has_rolled_back(),
+            _ => self.rollback.as_ref().is_some_and(|it| it.is_intact()),
+        }
+    }
+
+    fn omit(&mut self, request: &Bytes, context: &QueryContext) {
+        if let ActiveVersion::Previous(previous) = &mut self.active_version {
+            return previous.omit(request, context);
+        }
+        // Admitting a key expires others, and that is outside of the transaction.
+        if let Some((_, Some(key))) = self.decode_known_request(request) {
+            let write = KeyedWrite::new(context, key, request);
+            let unused = &mut Reply::new(0);
+            self.idempotency_keys.admit(context, &write, unused);
+        }
+    }
+
+    fn record_busy_time(&mut self, duration: Duration) {
+        match (&mut self.active_version, &mut self.rollback) {
+            (ActiveVersion::Previous(previous), _) => previous.record_busy_time(duration),
+            (_, Some(rollback)) => rollback.record_busy_time(duration),
+            (_, None) => {}
+        }
+    }
+
     fn key_usage(&self) -> KeyUsage {
         match &self.active_version {
             ActiveVersion::Previous(previous) => previous.key_usage(),
@@ -264,9 +329,19 @@ impl<S: Service> StateMachine for Typed<S> {
             return;
         }
 
-        let _layouts = self.active_version.enter_layouts();
-        let value = self.service.apply(value, &mut context.with_events());
-        encode_reply(&value, context, reply);
+        context.take_has_rebuilt();
+        let call = Call::Write(&request[..]);
+        let mut decoded = Some(value);
+        self.run(call, context, |service, context| match decoded.take() {
+            Some(request) => {
+                let value = service.apply(request, &mut context.with_events());
+                encode_reply(&value, context, reply);
+            }
+            None => repeat_write(service, call, context, reply),
+        });
+        if context.take_has_rebuilt() {
+            reply.mark_rebuilt();
+        }
         if let Some(write) = &keyed {
             self.idempotency_keys.record(context, write, reply);
         }
@@ -325,30 +400,23 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        let _layouts = self.active_version.enter_layouts();
         match &mut self.active_version {
             ActiveVersion::Previous(previous) => previous.timer(id, context),
-            _ => self.service.timer(id, &mut context.with_events()),
+            _ => self.run_callback(Call::Timer(id), context),
         }
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        let _layouts = self.active_version.enter_layouts();
         match &mut self.active_version {
             ActiveVersion::Previous(previous) => previous.session_opened(client, context),
-            _ => self
-                .service
-                .session_opened(client, &mut context.with_events()),
+            _ => self.run_callback(Call::SessionOpened(client), context),
         }
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        let _layouts = self.active_version.enter_layouts();
         match &mut self.active_version {
             ActiveVersion::Previous(previous) => previous.session_closed(client, reason, context),
-            _ => self
-                .service
-                .session_closed(client, reason, &mut context.with_events()),
+            _ => self.run_callback(Call::SessionClosed(client, reason), context),
         }
     }
 
@@ -423,6 +491,7 @@ impl<S: Service> StateMachine for Typed<S> {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
 
+        self.restart_rollback();
         let state = self.idempotency_keys.restore(snapshot)?;
         self.service = decode_state(state, self.active_version.older())?;
         self.restrict_workers();
@@ -434,6 +503,7 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn set_active_version(&mut self, active: &Descriptor) {
+        self.restart_rollback();
         if let Some(migration) = S::migration()
             && (1..=migration.version()).contains(&active.version())
         {
@@ -466,6 +536,7 @@ impl<S: Service> StateMachine for Typed<S> {
             return Ok(previous.upgrade(to, context)?);
         }
 
+        self.restart_rollback();
         let from = match &self.active_version {
             ActiveVersion::Previous(previous) => Some(previous.version()),
             ActiveVersion::Older(older) => Some(older.number),
@@ -510,6 +581,20 @@ impl<S: Service> StateMachine for Typed<S> {
                 .upgraded(from, &mut context.with_call(call).with_events());
         }
         Ok(())
+    }
+}
+
+#[cold]
+fn repeat_write<S: Service>(
+    service: &mut S,
+    call: Call<&[u8]>,
+    context: &mut Context<'_>,
+    reply: &mut Reply,
+) {
+    // A repetition that is stopped early unwinds, and so keeps the earlier reply.
+    if let Some(value) = call.execute(service, context) {
+        reply.clear();
+        encode_reply(&value, context, reply);
     }
 }
 

@@ -14,8 +14,8 @@ pub enum Mistake {
     /// A table key's encoding sorts differently from its `Ord`, or a row can't be decoded. The
     /// message names the type and a fix.
     Table(String),
-    /// A [transaction](super::Context::transaction) failed after changing state other than table
-    /// rows, which can't be rolled back.
+    /// A failed call or [transaction](super::Context::transaction) has changed a field that could
+    /// not be rolled back.
     NotUndone,
 }
 
@@ -32,9 +32,9 @@ pub fn describe_not_undone(method: Option<&str>) -> String {
 }
 
 /// How to fix [`Mistake::NotUndone`].
-pub const NOT_UNDONE_ADVICE: &str = "Only table rows, timers and events are rolled back, but not \
-    other fields or a table that was replaced. Change those after the last step that can fail, or \
-    keep the data in a table.";
+pub const NOT_UNDONE_ADVICE: &str = "Pass `self` to `transaction`, and call it in a method of the \
+    `#[service]` block or as the last change of a call. A type must not change itself through \
+    `&self`. Otherwise keep the data in a table.";
 
 /// Runs `call` with the checks enabled, and returns its result and the first bug found.
 pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
@@ -58,4 +58,9 @@ pub(crate) fn is_enabled() -> bool {
 
 pub(crate) fn report(mistake: Mistake) {
     FIRST_MISTAKE.with_borrow_mut(|found| _ = found.get_or_insert(mistake));
+}
+
+/// Forgets `mistake`, because the call that made it is about to be undone.
+pub(crate) fn retract(mistake: &Mistake) {
+    FIRST_MISTAKE.with_borrow_mut(|found| _ = found.take_if(|found| found == mistake));
 }

@@ -2,6 +2,8 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::num::NonZeroU64;
 use std::ops::Deref;
+use std::panic::resume_unwind;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,15 +11,18 @@ use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::audit::{self, Mistake};
-use super::codec::{Encoding, encode_event};
+use super::codec::{Message, encode_event};
 use super::random::Random;
+use super::rollback::{Attempt, Call, Image, Outcome, Plan, Progress, Stop, Unrestored};
 use super::time_use;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
 use crate::Format;
 use crate::mixing::mix;
-use crate::service::table::{ByteTable, UndoLog, scope};
+use crate::panics::lock;
+use crate::service::Service;
+use crate::service::table::UndoLog;
 
 /// Identifies one session of a client process.
 ///
@@ -473,8 +478,6 @@ impl QueryContext {
 pub struct Context<'a, E = ()> {
     query_context: QueryContext,
     effects: &'a mut Effects,
-    /// The previous state of each timer changed in the current transaction, if there is one.
-    saved_timers: Option<&'a mut Vec<SavedTimer>>,
     event: PhantomData<fn(E)>,
 }
 
@@ -487,17 +490,51 @@ pub struct Effects {
     pub messages: Vec<(ClientId, Bytes)>,
     ids_generated: u32,
     generators_created: u32,
+    scratch: Scratch,
 }
+
+/// What it takes to undo the current call. It means nothing between calls, so copies and
+/// comparisons of the effects ignore it.
+#[derive(Debug, Default)]
+struct Scratch {
+    /// Each timer that the call has changed or asked about, as it was just before. Asking only
+    /// needs `&self`, hence the lock.
+    timer_log: Mutex<Vec<SavedTimer>>,
+    attempt: Attempt,
+    has_rebuilt: bool,
+}
+
+impl Scratch {
+    #[inline]
+    fn timer_log(&mut self) -> &mut Vec<SavedTimer> {
+        let log = self.timer_log.get_mut();
+        log.unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Clone for Scratch {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl PartialEq for Scratch {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Scratch {}
 
 impl<'a, E> Context<'a, E> {
     #[doc(hidden)]
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
         effects.ids_generated = 0;
         effects.generators_created = 0;
+        effects.scratch.timer_log().clear();
         Self {
             query_context: at,
             effects,
-            saved_timers: None,
             event: PhantomData,
         }
     }
@@ -567,20 +604,19 @@ impl<'a, E> Context<'a, E> {
         Context {
             query_context: self.query_context,
             effects: self.effects,
-            saved_timers: self.saved_timers.as_deref_mut(),
             event: PhantomData,
         }
     }
 
-    /// Runs `write` on `state`, and rolls back its changes to [tables](crate::table::Table), timers
-    /// and events if it fails.
+    /// Runs `write` on `state`, and rolls back its changes if it fails.
     ///
-    /// `state` is usually the service itself. Transactions may be nested, and a rollback never
-    /// affects other operations.
+    /// A method of `#[service]` needs this only to go on after a step has failed, because its own
+    /// `Err` rolls back everything. Transactions may be nested.
     ///
-    /// **Other fields are not rolled back,** and neither is replacing a whole table. Change them
-    /// after the last fallible step, or move them into a table. The simulator reports failed
-    /// transactions that break this rule.
+    /// [Rows](crate::table::Table), timers and events are always rolled back. For other fields,
+    /// `state` must be the service itself, and the transaction must either stand in the
+    /// `#[service]` block, or be the last change that a call of a service without partitions makes.
+    /// The harness and the simulator report a field that stays changed.
     ///
     /// ```
     /// # use hovercraft_core::service::{Context, Effects, QueryContext};
@@ -599,42 +635,166 @@ impl<'a, E> Context<'a, E> {
         state: &mut S,
         write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        // When auditing, capture the state so that we can check the rollback.
-        let capture = |state: &S| scope::collect(|| Encoding::VERBATIM.encode(state));
-        let state_before = audit::is_enabled().then(|| capture(state));
-
-        let message_count = self.effects.messages.len();
-        let undo_log = UndoLog::begin();
-        let mut saved_timers = Vec::new();
-
-        let mut inner = Context {
-            saved_timers: Some(&mut saved_timers),
-            ..self.with_events()
-        };
-        let result = write(state, &mut inner);
-        if result.is_ok() {
-            // An enclosing transaction may still have to roll these timers back.
-            if let Some(outer) = &mut self.saved_timers {
-                outer.append(&mut saved_timers);
-            }
-            return result;
+        let attempt = &mut self.effects.scratch.attempt;
+        if !attempt.plan.is_supervised {
+            return self.run_audited(state, write);
         }
 
-        undo_log.undo();
-        for timer in saved_timers.into_iter().rev() {
-            self.effects.timers.restore(timer);
+        attempt.transactions += 1;
+        let transaction = attempt.transactions;
+        if transaction == attempt.plan.stops_at {
+            resume_unwind(Box::new(Stop));
         }
-        self.effects.messages.truncate(message_count);
 
-        // Report any change that survived the rollback.
-        if let Some((old_fields, old_tables)) = state_before {
-            let (fields, tables) = capture(state);
-            let mut pairs = old_tables.iter().zip(&tables);
-            if fields != old_fields || !pairs.all(|(old, new)| ByteTable::ptr_eq(old, new)) {
-                audit::report(Mistake::NotUndone);
-            }
+        let result = self.run_audited(state, write);
+        // Without `Deserialize`, we can't put anything back here.
+        if result.is_err()
+            && !matches!(self.effects.scratch.attempt.outcome, Outcome::NeedsImages)
+            && let Ok(state) = Image::of(state)
+        {
+            self.effects.scratch.attempt.outcome = Outcome::Unrestored(Box::new(Unrestored {
+                transaction,
+                state,
+                progress: self.progress(),
+            }));
         }
         result
+    }
+
+    /// Like [`transaction`](Self::transaction), for a state that can be decoded again.
+    #[doc(hidden)]
+    pub fn restoring_transaction<S: Message, T, Error>(
+        &mut self,
+        state: &mut S,
+        write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let needs_image = self.format() > Format::FIRST && !self.effects.scratch.attempt.plan.defers;
+        let image = needs_image.then(|| Image::of(state));
+
+        let result = self.run_undoably(state, write);
+        if result.is_ok() {
+            return result;
+        }
+        match image.map(|image| image?.decode()) {
+            Some(Ok(old)) => *state = old,
+            Some(Err(why)) => panic!("a failed transaction cannot be rolled back: {why}"),
+            None if self.format() == Format::FIRST => {}
+            None => self.effects.scratch.attempt.outcome = Outcome::NeedsImages,
+        }
+        result
+    }
+
+    /// Runs a method of `#[service]` that returns a `Result`.
+    #[doc(hidden)]
+    #[inline]
+    pub fn fallible_method<S: Message, T, Error>(
+        &mut self,
+        state: &mut S,
+        method: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        // A service may also be a partition or a field of another, and its method only a step.
+        if !self.begin_method() {
+            return self.restoring_transaction(state, method);
+        }
+
+        let result = method(state, self);
+        let outcome = &mut self.effects.scratch.attempt.outcome;
+        // With a transaction that isn't restored yet, the method may have failed for that reason.
+        if result.is_err() && !matches!(outcome, Outcome::NeedsImages) {
+            *outcome = Outcome::Failed;
+        }
+        result
+    }
+
+    /// Precedes each method of `#[service]`, and returns whether it is the whole call.
+    #[doc(hidden)]
+    #[inline]
+    pub fn begin_method(&mut self) -> bool {
+        std::mem::take(&mut self.effects.scratch.attempt.is_method_next)
+    }
+
+    fn run_audited<S: Serialize + ?Sized, T, Error>(
+        &mut self,
+        state: &mut S,
+        write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let before = audit::is_enabled().then(|| Image::of(state));
+        let result = self.run_undoably(state, write);
+        if result.is_err() && before.is_some_and(|before| before != Image::of(state)) {
+            audit::report(Mistake::NotUndone);
+        }
+        result
+    }
+
+    /// Rolls back the rows, timers and events of `write` if it fails.
+    fn run_undoably<S: ?Sized, T, Error>(
+        &mut self,
+        state: &mut S,
+        write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let undo_log = UndoLog::begin();
+        let start = self.progress();
+        let result = write(state, self);
+        if result.is_err() {
+            undo_log.undo();
+            self.undo_effects(start);
+        }
+        result
+    }
+
+    #[inline]
+    pub(super) fn progress(&mut self) -> Progress {
+        Progress {
+            rows: UndoLog::len(),
+            timers: self.effects.scratch.timer_log().len(),
+            events: self.effects.messages.len(),
+        }
+    }
+
+    /// Undoes the timers and events since `start`. The log keeps those timers, because a repetition
+    /// of the call would look at them again.
+    #[inline]
+    pub(super) fn undo_effects(&mut self, start: Progress) {
+        let log = &self.effects.scratch.timer_log()[start.timers..];
+        for &timer in log.iter().rev() {
+            self.effects.timers.restore(timer);
+        }
+        self.effects.messages.truncate(start.events);
+    }
+
+    /// Prepares for executing the call again, after it was undone.
+    pub(super) fn repeat_call(&mut self, start: Progress) {
+        self.effects.ids_generated = 0;
+        self.effects.generators_created = 0;
+        self.effects.scratch.timer_log().truncate(start.timers);
+    }
+
+    #[inline]
+    pub(super) fn begin_attempt<S: Service>(&mut self, call: Call<&[u8]>, plan: Plan) {
+        let attempt = &mut self.effects.scratch.attempt;
+        attempt.plan = plan;
+        attempt.is_method_next = S::IS_MARKED && matches!(call, Call::Write(_));
+        attempt.transactions = 0;
+    }
+
+    #[inline]
+    pub(super) fn end_attempt(&mut self) -> Outcome {
+        std::mem::take(&mut self.effects.scratch.attempt).outcome
+    }
+
+    #[inline]
+    pub(super) fn timer_log(&mut self, start: Progress) -> (&QueryContext, &[SavedTimer]) {
+        let log = &self.effects.scratch.timer_log()[start.timers..];
+        (&self.query_context, log)
+    }
+
+    pub(super) fn count_rebuild(&mut self) {
+        self.effects.scratch.has_rebuilt = true;
+    }
+
+    #[inline]
+    pub(super) fn take_has_rebuilt(&mut self) -> bool {
+        std::mem::take(&mut self.effects.scratch.has_rebuilt)
     }
 
     #[doc(hidden)]
@@ -691,22 +851,23 @@ impl<'a, E> Context<'a, E> {
     /// would have removed, or before it cancels or moves the timer. A read can't see timers, and
     /// has to pass a stored deadline to [`has_passed`](QueryContext::has_passed) instead.
     pub fn is_timer_overdue(&self, id: u64) -> bool {
-        let deadline = self.effects.timers.get(id);
-        deadline.is_some_and(|at| at <= self.query_context.now)
+        self.look_at_timer(id);
+        self.effects.timers.is_overdue(id, self.query_context.now)
     }
 
     /// Returns whether timer `id` is set and hasn't fired yet, whether or not it is overdue.
-    ///
-    /// A service whose timer sets itself again can use this to restart it after an operator has
-    /// skipped it.
     pub fn is_timer_pending(&self, id: u64) -> bool {
+        self.look_at_timer(id);
         self.effects.timers.get(id).is_some()
     }
 
+    fn look_at_timer(&self, id: u64) {
+        lock(&self.effects.scratch.timer_log).push(self.effects.timers.save(id));
+    }
+
     fn save_timer(&mut self, id: u64) {
-        if let Some(saved) = &mut self.saved_timers {
-            saved.push(self.effects.timers.save(id));
-        }
+        let timer = self.effects.timers.save(id);
+        self.effects.scratch.timer_log().push(timer);
     }
 
     /// Sends an already encoded event to a client, for use in a

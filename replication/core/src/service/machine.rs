@@ -1,6 +1,7 @@
 use std::any::Any;
 use std::fmt;
 use std::io::Read;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -46,6 +47,15 @@ pub trait Machine: Any + Send {
 
     /// See [`StateMachine::repeat_reply`].
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool;
+
+    /// See [`StateMachine::has_rolled_back`].
+    fn has_rolled_back(&self) -> bool;
+
+    /// See [`StateMachine::omit`].
+    fn omit(&mut self, request: &Bytes, context: &QueryContext);
+
+    /// See [`StateMachine::record_busy_time`].
+    fn record_busy_time(&mut self, duration: Duration);
 
     /// See [`StateMachine::key_usage`].
     fn key_usage(&self) -> KeyUsage;
@@ -179,6 +189,19 @@ impl<M: StateMachine> Machine for Adapter<M> {
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
         let _rules = Rules::enter(context.format());
         self.0.repeat_reply(request, context, reply)
+    }
+
+    fn has_rolled_back(&self) -> bool {
+        self.0.has_rolled_back()
+    }
+
+    fn omit(&mut self, request: &Bytes, context: &QueryContext) {
+        let _rules = Rules::enter(context.format());
+        self.0.omit(request, context);
+    }
+
+    fn record_busy_time(&mut self, duration: Duration) {
+        self.0.record_busy_time(duration);
     }
 
     fn key_usage(&self) -> KeyUsage {

@@ -24,6 +24,7 @@ mod parallel;
 mod random;
 mod read_view;
 mod reply;
+mod rollback;
 pub mod schema;
 mod state_view;
 pub(crate) mod table;
@@ -36,6 +37,7 @@ mod version;
 mod wall_clock;
 
 use std::io::Read;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -71,8 +73,11 @@ pub use random::Random;
 #[doc(hidden)]
 pub use read_view::{ReadView, ShortRead, ViewOffer, ViewRefusal};
 pub use reply::Reply;
+#[doc(hidden)]
+pub use rollback::marks;
 pub use schema::Schema;
 pub use timeline::Timeline;
+pub(crate) use timers::SavedTimer;
 pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
 pub use version::{
@@ -182,6 +187,24 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Whether the write or callback that has just panicked was undone, so that the state is usable.
+    #[doc(hidden)]
+    fn has_rolled_back(&self) -> bool {
+        false
+    }
+
+    /// Has the same effect as a write that panics and is [undone](Self::has_rolled_back).
+    #[doc(hidden)]
+    fn omit(&mut self, request: &Bytes, context: &QueryContext) {
+        let _ = (request, context);
+    }
+
+    /// Tells the service how long the node has just spent executing.
+    #[doc(hidden)]
+    fn record_busy_time(&mut self, duration: Duration) {
+        let _ = duration;
+    }
+
     /// Reports on the idempotency keys, for the node's metrics.
     #[doc(hidden)]
     fn key_usage(&self) -> KeyUsage {
@@ -201,9 +224,8 @@ pub trait StateMachine: Send + 'static {
     /// it.
     ///
     /// # Panics
-    /// A panic would recur on every node, so the node logs the entry and the caller, and the
-    /// cluster executes nothing after it. To resume, deploy a fixed binary or skip the entry with
-    /// `hovercraft cluster skip` (docs/internals/protocol/divergence.md#panics).
+    /// The client gets an error, and each node reloads its snapshot and replays the log without the
+    /// request (docs/internals/protocol/panics.md).
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply);
 
     /// Executes a read, filling in `reply`.
@@ -214,7 +236,7 @@ pub trait StateMachine: Send + 'static {
     /// state.
     ///
     /// # Panics
-    /// The client gets an error reply with the panic message, and the node keeps running.
+    /// The client gets an error, the node logs the message and keeps running.
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply);
 
     /// Returns a copy of the state if `request` is a slow read, so that a worker thread can
@@ -278,7 +300,7 @@ pub trait StateMachine: Send + 'static {
     /// overdue.
     ///
     /// # Panics
-    /// Same as [`apply`](Self::apply). Skipping the entry drops only the timer that panicked.
+    /// As in [`apply`](Self::apply), the call is undone. The timer fires again later.
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         let _ = (id, context);
     }
@@ -421,8 +443,8 @@ pub(crate) const LOCAL_FAILURE: &str = "the service cannot continue on this node
 /// Stops this node from within a write, timer or session callback, and reports `reason`.
 ///
 /// Use this for failures local to one node, such as a child process that won't start. The other
-/// nodes keep running, and this one retries the entry when it restarts. A panic, by contrast, tells
-/// the operator to skip the entry.
+/// nodes keep running, and this one retries the entry when it restarts. A panic, by contrast, fails
+/// the call on all nodes.
 ///
 /// In any other method, this acts like a panic. In `query`, for example, it only fails the read.
 pub fn stop_node(reason: &str) -> ! {

@@ -10,6 +10,8 @@ pub struct Reply {
     limit: usize,
     overflowed: bool,
     kind: Kind,
+    /// Whether rolling the call back took a rebuild, which only concerns this node.
+    was_rebuilt: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,6 +34,7 @@ impl Reply {
             limit,
             overflowed: false,
             kind: Kind::Success,
+            was_rebuilt: false,
         }
     }
 
@@ -74,8 +77,19 @@ impl Reply {
         }
     }
 
-    pub(crate) fn fail_with_panic(&mut self, message: &str) {
-        self.replace(Kind::Error, &format!("{QUERY_PANICKED}{message}"));
+    /// The panic's message may quote data that the caller must not see.
+    pub(crate) fn fail_read_with_panic(&mut self) {
+        let text = format!("{QUERY_PANICKED}the node's log has the details");
+        self.replace(Kind::Error, &text);
+    }
+
+    pub(super) fn mark_rebuilt(&mut self) {
+        self.was_rebuilt = true;
+    }
+
+    #[inline]
+    pub(crate) fn was_rebuilt(&self) -> bool {
+        self.was_rebuilt
     }
 
     /// Returns whether the reply is an error message.
@@ -154,6 +168,7 @@ impl Reply {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.overflowed = false;
+        self.was_rebuilt = false;
         self.kind = Kind::Success;
     }
 

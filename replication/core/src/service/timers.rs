@@ -1,6 +1,7 @@
 //! A service's replicated timers (docs/internals/protocol/services.md#timers).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use r2p2::Instant;
 use thiserror::Error;
@@ -9,6 +10,10 @@ use crate::mixing::mix;
 
 /// The maximum number of pending timers in a service. Each takes about 100 bytes.
 pub const TIMERS_MAX: usize = 1 << 20;
+
+/// A timer that has panicked waits as long as it is overdue, within these bounds.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// The reserved id of the timer that drives a [`MigratingTable`](crate::table::MigratingTable).
 ///
@@ -42,20 +47,35 @@ struct Pending {
     by_id: BTreeMap<u64, Instant>,
     /// The nonzero [masks](Timers::set_with_mask) by id. Few timers have one.
     masks: BTreeMap<u64, u64>,
+    /// The deadlines of the timers that have been [postponed](Timers::postpone), by id.
+    overdue: BTreeMap<u64, Instant>,
     hash_sum: u64,
 }
 
-#[derive(Debug)]
-pub(super) struct SavedTimer {
+/// All there is to know about one id.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SavedTimer {
     id: u64,
     at: Option<Instant>,
     mask: u64,
+    overdue_since: Option<Instant>,
+}
+
+impl SavedTimer {
+    pub(crate) fn id(self) -> u64 {
+        self.id
+    }
+
+    pub(crate) fn mask(self) -> u64 {
+        self.mask
+    }
 }
 
 static NO_TIMERS: Pending = Pending {
     by_time: BTreeSet::new(),
     by_id: BTreeMap::new(),
     masks: BTreeMap::new(),
+    overdue: BTreeMap::new(),
     hash_sum: 0,
 };
 
@@ -82,16 +102,20 @@ impl Timers {
     }
 
     /// Sets a timer whose callback needs the partitions in `mask`, or an ordinary one if that is 0.
-    pub(super) fn set_with_mask(
+    pub(crate) fn set_with_mask(
         &mut self,
         id: u64,
         at: Instant,
         mask: u64,
     ) -> Result<(), TooManyTimers> {
-        if self.len() + self.reserved >= TIMERS_MAX && self.get(id).is_none() {
+        if self.room() == 0 && self.get(id).is_none() {
             return Err(TooManyTimers);
         }
+        self.insert(id, at, mask);
+        Ok(())
+    }
 
+    fn insert(&mut self, id: u64, at: Instant, mask: u64) {
         let pending = self.pending.get_or_insert_default();
         if let Some(old_deadline) = pending.by_id.insert(id, at) {
             pending.unindex(id, old_deadline);
@@ -101,25 +125,93 @@ impl Timers {
             pending.masks.insert(id, mask);
         }
         pending.hash_sum = pending.hash_sum.wrapping_add(hash(id, at, mask));
-        Ok(())
     }
 
-    pub(super) fn save(&self, id: u64) -> SavedTimer {
-        let at = self.get(id);
-        let mask = self.pending().mask(id);
-        SavedTimer { id, at, mask }
+    /// How many more timers can be set.
+    #[inline]
+    pub(super) fn room(&self) -> usize {
+        TIMERS_MAX.saturating_sub(self.len() + self.reserved)
     }
 
-    /// Returns a timer to its saved state.
-    ///
-    /// Undo later changes first, so that the timer fits within the limit.
-    pub(super) fn restore(&mut self, SavedTimer { id, at, mask }: SavedTimer) {
-        match at {
-            Some(at) => self
-                .set_with_mask(id, at, mask)
-                .expect("the timer was within the limit before"),
-            None => _ = self.cancel(id),
+    pub(crate) fn save(&self, id: u64) -> SavedTimer {
+        SavedTimer {
+            id,
+            at: self.get(id),
+            mask: self.pending().mask(id),
+            overdue_since: self.pending().overdue.get(&id).copied(),
         }
+    }
+
+    /// Returns a timer to its saved state, regardless of the limit.
+    pub(crate) fn restore(&mut self, saved: SavedTimer) {
+        let SavedTimer { id, mask, .. } = saved;
+        let Some(at) = saved.at else {
+            self.cancel(id);
+            return;
+        };
+
+        self.insert(id, at, mask);
+        if let Some(since) = saved.overdue_since {
+            let pending = self.pending.get_or_insert_default();
+            pending.overdue.insert(id, since);
+            pending.hash_sum = pending.hash_sum.wrapping_add(hash(id, since, mask));
+        }
+    }
+
+    /// Returns timers that look the same to a call as those in which it has `seen` these, in order.
+    pub(super) fn as_seen(seen: impl DoubleEndedIterator<Item = SavedTimer>, room: usize) -> Self {
+        let mut timers = Self::default();
+        seen.rev().for_each(|timer| timers.restore(timer));
+        timers.reserved = TIMERS_MAX.saturating_sub(room + timers.len());
+        timers
+    }
+
+    /// Makes a timer that failed at `now` fire again later. It stays overdue meanwhile.
+    pub(crate) fn postpone(&mut self, timer: SavedTimer, now: Instant) {
+        let since = timer.overdue_since.or(timer.at).unwrap_or(now);
+        self.restore(SavedTimer {
+            at: Some(now + now.since(since).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)),
+            overdue_since: Some(since),
+            ..timer
+        });
+    }
+
+    /// Returns the next timer that is due at `now`.
+    pub(crate) fn first_due(&self, now: Instant) -> Option<SavedTimer> {
+        let (_, id) = self.iter().next().filter(|(at, _)| *at <= now)?;
+        Some(self.save(id))
+    }
+
+    /// Returns whether timer `id` has reached its deadline at `now`.
+    pub(super) fn is_overdue(&self, id: u64, now: Instant) -> bool {
+        self.get(id).is_some_and(|at| at <= now) || self.pending().overdue.contains_key(&id)
+    }
+
+    /// Yields what a snapshot stores: each timer's time, id and mask. One that was postponed comes
+    /// twice, first with its deadline, which lets both formats have the same layout.
+    pub(crate) fn stored(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
+        let pending = self.pending();
+        let overdue = pending.overdue.iter();
+        let deadlines = overdue.map(|(id, since)| (*since, *id, pending.mask(*id)));
+        deadlines.chain(self.iter_with_partitions())
+    }
+
+    pub(crate) fn stored_len(&self) -> usize {
+        self.len() + self.pending().overdue.len()
+    }
+
+    /// Adds the next item of [`stored`](Self::stored).
+    pub(crate) fn load(&mut self, (at, id, mask): (Instant, u64, u64)) -> Result<(), TooManyTimers> {
+        let Some(since) = self.get(id) else {
+            return self.set_with_mask(id, at, mask);
+        };
+        self.restore(SavedTimer {
+            id,
+            at: Some(at),
+            mask,
+            overdue_since: Some(since),
+        });
+        Ok(())
     }
 
     /// Cancels a timer, and returns whether it was pending.
@@ -172,6 +264,7 @@ impl Timers {
     }
 
     /// Returns the number of pending timers.
+    #[inline]
     pub fn len(&self) -> usize {
         self.pending().by_id.len()
     }
@@ -196,7 +289,7 @@ impl Timers {
         );
 
         let hashes = self
-            .iter_with_partitions()
+            .stored()
             .map(|(at, id, mask)| hash(id, at, mask));
         invariant!(
             hashes.fold(0, u64::wrapping_add) == self.pending().hash_sum,
@@ -205,6 +298,7 @@ impl Timers {
         Ok(())
     }
 
+    #[inline]
     fn pending(&self) -> &Pending {
         self.pending.as_deref().unwrap_or(&NO_TIMERS)
     }
@@ -219,6 +313,9 @@ impl Pending {
         self.by_time.remove(&(at, id));
         let mask = self.masks.remove(&id).unwrap_or(0);
         self.hash_sum = self.hash_sum.wrapping_sub(hash(id, at, mask));
+        if let Some(since) = self.overdue.remove(&id) {
+            self.hash_sum = self.hash_sum.wrapping_sub(hash(id, since, mask));
+        }
     }
 }
 

@@ -64,6 +64,10 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     #[doc(hidden)]
     const METHODS: &'static [Method] = &[];
 
+    /// Whether `#[hovercraft::service]` has [marked](super::marks) each change to a field.
+    #[doc(hidden)]
+    const IS_MARKED: bool = false;
+
     /// Drops the arguments that were added to a method if they have their default values. A new
     /// client's request is then the same as an old one's, and works before the version switch.
     #[doc(hidden)]
@@ -98,13 +102,11 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// Every node calls this once per write in log order, and replays recent writes after a
     /// restart. The resulting state and reply must be the same on every node.
     ///
-    /// **Changes are not rolled back automatically,** even if the reply is an `Err`: anything you
-    /// changed before a `?` stays changed. Use [`Context::transaction`] to roll back tables, timers
-    /// and events on error. Other fields are never rolled back.
+    /// If you implement this yourself, an `Err` in the reply rolls nothing back: anything you
+    /// changed before a `?` stays changed. Wrap the work in a [`Context::transaction`] for that.
     ///
     /// # Panics
-    /// A panic would recur on every node, so the cluster halts just before this request. It resumes
-    /// once you deploy a fix, or an operator skips the entry with `cluster skip`.
+    /// The call changes nothing, its client gets an error, and the cluster keeps serving.
     fn apply(
         &mut self,
         request: Self::Request,

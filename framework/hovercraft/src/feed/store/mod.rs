@@ -60,6 +60,17 @@ pub struct Feed<T> {
     ends: Table<u8, Ends>,
 }
 
+#[doc(hidden)]
+impl<T> hovercraft_core::service::marks::Known for Feed<T> {
+    #[inline(always)]
+    fn keeps_fields(method: &str) -> bool {
+        matches!(
+            method,
+            "head" | "is_empty" | "keep" | "len" | "oldest" | "push" | "read" | "size" | "trim"
+        )
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Row<T> {
     mark: Mark,

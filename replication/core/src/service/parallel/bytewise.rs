@@ -266,8 +266,8 @@ impl SnapshotView for PartitionViews {
         to.write_all(&(self.0.len() as u64).to_be_bytes())?;
 
         for PartitionView { timers, state } in self.0 {
-            to.write_all(&(timers.len() as u64).to_be_bytes())?;
-            for (at, id, partitions) in timers.iter_with_partitions() {
+            to.write_all(&(timers.stored_len() as u64).to_be_bytes())?;
+            for (at, id, partitions) in timers.stored() {
                 let fields = [at.as_nanos(), id, partitions].map(u64::to_be_bytes);
                 to.write_all(fields.as_flattened())?;
             }

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::Instant;
 use r2p2::wire::Items;
 
 use super::{Needs, Parallel, PartitionSet};
@@ -43,6 +44,10 @@ pub trait Partitions {
     /// Discards the partition's next timer, updates its wake-up, and returns the timer's id.
     #[doc(hidden)]
     fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers) -> Option<u64>;
+
+    /// Makes the partition's next timer, which failed at `now`, fire later, and updates its wake-up.
+    #[doc(hidden)]
+    fn postpone_timer(&mut self, partition: u64, now: Instant, wakeups: &mut Timers);
 }
 
 /// Limits workers to the requests and row layouts of an older active version.
@@ -169,6 +174,14 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
 
     fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers) -> Option<u64> {
         self.pop_timer(partition, wakeups).map(|(id, _)| id)
+    }
+
+    fn postpone_timer(&mut self, partition: u64, now: Instant, wakeups: &mut Timers) {
+        let timers = &mut self.parts.partition_mut(partition).timers;
+        if let Some(timer) = timers.first_due(now) {
+            timers.postpone(timer, now);
+        }
+        wakeups.set_wakeup(partition, timers.next());
     }
 }
 

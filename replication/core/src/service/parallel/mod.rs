@@ -342,7 +342,7 @@ fn restore_timer(
     if has_other_owner || has_unknown_partitions {
         return Err(PartitionRestoreError::InvalidTimer { number, partitions });
     }
-    Ok(timers.set_with_mask(id, at, partitions)?)
+    Ok(timers.load((at, id, partitions))?)
 }
 
 fn check_partition_count(found: usize, expected: usize) -> Result<(), PartitionRestoreError> {

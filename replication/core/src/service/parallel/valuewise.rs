@@ -3,6 +3,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Instant;
 use serde::de::Error;
+use serde::ser::SerializeSeq as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
@@ -251,7 +252,11 @@ struct TimerList<'a>(&'a Timers);
 
 impl Serialize for TimerList<'_> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
-        serializer.collect_seq(self.0.iter_with_partitions())
+        let mut list = serializer.serialize_seq(Some(self.0.stored_len()))?;
+        for timer in self.0.stored() {
+            list.serialize_element(&timer)?;
+        }
+        list.end()
     }
 }
 

@@ -39,6 +39,7 @@ struct Shared {
     len: AtomicU64,
     size: AtomicU64,
     meter: OnceLock<Meter>,
+    alarm: OnceLock<undo::Alarm>,
 }
 
 impl Shared {
@@ -107,7 +108,25 @@ impl ByteTable {
         if undo::is_recording() {
             self.change_in_transaction(key, value, &mut on_old);
         } else {
+            self.raise_alarm();
             self.change_layers(key, value, on_old);
+        }
+    }
+
+    /// Undoes a change, without recording that.
+    pub(super) fn revert(&mut self, key: &[u8], old: Option<&[u8]>) {
+        self.change_layers(key, old, |_| ());
+    }
+
+    #[inline]
+    pub(super) fn watch(&self, alarm: &undo::Alarm) {
+        self.0.alarm.get_or_init(|| alarm.clone());
+    }
+
+    #[inline]
+    fn raise_alarm(&self) {
+        if let Some(alarm) = self.0.alarm.get() {
+            alarm.raise();
         }
     }
 
@@ -259,6 +278,7 @@ impl ByteTable {
             len: totals.len.into(),
             size: totals.bytes.into(),
             meter: OnceLock::new(),
+            alarm: OnceLock::new(),
         }))
     }
 
@@ -290,6 +310,16 @@ impl ByteTable {
             .layers
             .write()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for ByteTable {
+    #[inline]
+    fn drop(&mut self) {
+        // Outside of a call, only our own handles are dropped.
+        if undo::is_recording() {
+            self.raise_alarm();
+        }
     }
 }
 

@@ -34,6 +34,6 @@ pub use migrating::MigratingTable;
 pub use range::{Range, StartsWith};
 pub use scope::{Summary, copy_state};
 pub use typed::Table;
-pub(crate) use undo::UndoLog;
+pub(crate) use undo::{RowChanges, UndoLog};
 
 pub(crate) const TYPE_NAME: &str = "hovercraft::Table";

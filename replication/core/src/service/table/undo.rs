@@ -1,6 +1,8 @@
 //! The undo log for transactions. It can be thread-local because a write never changes threads.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::ByteTable;
 use crate::small_bytes::SmallBytes;
@@ -10,10 +12,19 @@ thread_local! {
     static LOG: RefCell<Vec<Change>> = const { RefCell::new(Vec::new()) };
 }
 
+#[derive(Debug)]
 struct Change {
     table: ByteTable,
     key: SmallBytes,
     old: Option<SmallBytes>,
+}
+
+impl Change {
+    fn undo(mut self) {
+        guard!("rollback-of-changed-row", self.old.is_some());
+        guard!("rollback-of-inserted-row", self.old.is_none());
+        self.table.revert(&self.key, self.old.as_deref());
+    }
 }
 
 const RETAINED_CAPACITY_MAX: usize = 1024;
@@ -26,23 +37,25 @@ pub(crate) struct UndoLog {
 }
 
 impl UndoLog {
+    #[inline]
     pub(crate) fn begin() -> Self {
         Self {
-            start: LOG.with_borrow(Vec::len),
+            start: Self::len(),
             is_nested: IS_RECORDING.replace(true),
         }
     }
 
+    /// The number of changes in this thread's logs.
+    #[inline]
+    pub(crate) fn len() -> usize {
+        LOG.with_borrow(Vec::len)
+    }
+
+    #[inline]
     pub(crate) fn undo(self) {
         IS_RECORDING.set(false);
-
-        while let Some(mut change) = self.pop_change() {
-            guard!("rollback-of-changed-row", change.old.is_some());
-            guard!("rollback-of-inserted-row", change.old.is_none());
-            match change.old {
-                Some(old) => change.table.set(&change.key, &old),
-                None => _ = change.table.delete(&change.key),
-            }
+        while let Some(change) = self.pop_change() {
+            change.undo();
         }
     }
 
@@ -58,14 +71,89 @@ impl UndoLog {
 }
 
 impl Drop for UndoLog {
+    #[inline]
     fn drop(&mut self) {
         IS_RECORDING.set(self.is_nested);
         if !self.is_nested {
             LOG.with_borrow_mut(|log| {
-                log.clear();
-                log.shrink_to(RETAINED_CAPACITY_MAX);
+                if !log.is_empty() || log.capacity() > RETAINED_CAPACITY_MAX {
+                    log.clear();
+                    log.shrink_to(RETAINED_CAPACITY_MAX);
+                }
             });
         }
+    }
+}
+
+/// The changes of several calls, which may have run on different threads.
+#[derive(Debug, Default)]
+pub(crate) struct RowChanges {
+    changes: Vec<Change>,
+    bytes: usize,
+    alarm: Alarm,
+}
+
+/// Lets a table say that its recorded changes no longer tell the whole story.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Alarm(Arc<AtomicBool>);
+
+impl Alarm {
+    pub(super) fn raise(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl RowChanges {
+    /// Takes over the changes of `log`, which must be the outermost one.
+    #[inline]
+    pub(crate) fn keep(&mut self, log: UndoLog) {
+        LOG.with_borrow_mut(|changes| {
+            if changes.len() > log.start {
+                self.append(changes, log.start);
+            }
+        });
+    }
+
+    fn append(&mut self, changes: &mut Vec<Change>, start: usize) {
+        for change in &changes[start..] {
+            change.table.watch(&self.alarm);
+            let old_len = change.old.as_ref().map_or(0, |old| old.len());
+            self.bytes += size_of::<Change>() + change.key.len() + old_len;
+        }
+        self.changes.extend(changes.drain(start..));
+    }
+
+    /// Makes [`is_outdated`](Self::is_outdated) cover these tables too.
+    pub(crate) fn watch(&self, tables: &[ByteTable]) {
+        for table in tables {
+            table.watch(&self.alarm);
+        }
+    }
+
+    /// Whether a table was dropped, or changed on a thread that doesn't record.
+    ///
+    /// A dropped table must not be kept: it would count against the quota, and the next checkpoint
+    /// deletes its file.
+    #[inline]
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.alarm.0.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn undo(&mut self) {
+        self.changes.drain(..).rev().for_each(Change::undo);
+        self.bytes = 0;
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.changes.clear();
+        self.changes.shrink_to(RETAINED_CAPACITY_MAX);
+        self.bytes = 0;
+        self.alarm.0.store(false, Ordering::Relaxed);
     }
 }
 
