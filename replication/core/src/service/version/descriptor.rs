@@ -61,6 +61,16 @@ pub(in crate::service) struct TracedService {
     pub(in crate::service) tables: Arc<[(ShapeId, TableType)]>,
     /// See [`Versions::check_flawless`](super::Versions::check_flawless).
     pub(super) flaw: Option<Arc<str>>,
+    has_cells: bool,
+}
+
+/// Whether the state of `S` may change behind a shared reference, because it has a `Cell`, a lock
+/// or an atomic outside the rows of its tables. A type that can't be traced is assumed to have one.
+///
+/// This goes by the names of the types that serde asks for, so it misses a cell in a skipped field,
+/// or directly behind `#[serde(transparent)]`, `with` or `from`.
+pub(in crate::service) fn has_cells<S: Service>() -> bool {
+    Schemas::traced::<S>().ok().is_none_or(|it| it.has_cells)
 }
 
 pub(super) const MESSAGE_KINDS: [(&str, Rules); 3] = [
@@ -288,13 +298,14 @@ impl Schemas {
             accept(replies, &Known::of::<S::Reply>().traced)?.schema,
             accept(events, &Known::of::<S::Event>().traced)?.schema,
         ];
-        let Traced { schema, tables, .. } = accept("state", &Schema::of_state::<S>())?;
+        let state = accept("state", &Schema::of_state::<S>())?;
         Ok(TracedService {
             schemas: Arc::new(Self {
                 messages,
-                state: schema,
+                state: state.schema,
             }),
-            tables: tables.into(),
+            tables: state.tables.into(),
+            has_cells: state.has_cells,
             flaw: flaw.map(Arc::from),
         })
     }

@@ -10,12 +10,14 @@ mod older;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
+mod type_tests;
+#[cfg(test)]
 mod upgraded_tests;
 mod versions;
 
 pub use client_hello::{ClientHello, Fit};
-pub(super) use descriptor::Schemas;
 pub use descriptor::{DESCRIPTOR_LEN_MAX, Descriptor};
+pub(super) use descriptor::{Schemas, has_cells};
 pub use migration::Migration;
 pub(super) use older::{COMPATIBILITY_CHECKED, OlderVersion};
 pub use versions::{Incompatibility, Versions};

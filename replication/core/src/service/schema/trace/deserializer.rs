@@ -27,6 +27,7 @@ impl<'a> SlotDeserializer<'a> {
         location: Location<'_>,
         deserialize: impl FnOnce(SlotDeserializer<'_>) -> Traced<T>,
     ) -> Traced<T> {
+        tracer.record_rust_type(location.slot, type_name::<T>());
         let inner = tracer.enter_slot(location)?;
 
         // A conversion may panic on a sample instead of returning an error.
@@ -130,6 +131,11 @@ impl<'de> Deserializer<'de> for SlotDeserializer<'_> {
         {
             parts.tracer.record_table(parts.id, table);
         }
+        if parts.goal_if_target() == Some(Goal::Unwrap) {
+            // A derived visitor also accepts a sequence, and only then names the type inside.
+            _ = visitor.visit_seq(InnerType(&mut parts));
+            return Err(parts.tracer.end_pass());
+        }
         parts.enter_part(0, |de| visitor.visit_newtype_struct(de))
     }
 
@@ -171,8 +177,11 @@ impl<'de> Deserializer<'de> for SlotDeserializer<'_> {
         len: usize,
         visitor: V,
     ) -> Traced<V::Value> {
-        self.enter_compound_for::<V>(Layout::Newtype(name))
-            .enter_part(0, |de| de.tuple_variant(len, visitor))
+        let mut parts = self.enter_compound_for::<V>(Layout::Newtype(name));
+        if parts.goal_if_target() == Some(Goal::Unwrap) {
+            return Err(parts.tracer.end_pass());
+        }
+        parts.enter_part(0, |de| de.tuple_variant(len, visitor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -449,6 +458,21 @@ impl<'de> VariantAccess<'de> for CompoundAccess<'_> {
             de.enter_compound(Layout::Struct("", fields), None)
                 .visit_struct(fields, visitor)
         })
+    }
+}
+
+/// Records the type that a newtype struct asks for.
+struct InnerType<'a, 'b>(&'a mut CompoundAccess<'b>);
+
+impl<'de> SeqAccess<'de> for InnerType<'_, '_> {
+    type Error = Refused;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, _: T) -> Traced<Option<T::Value>> {
+        let CompoundAccess { tracer, id, .. } = self.0;
+        if let Some(slot) = tracer.slot(*id, 0) {
+            tracer.record_rust_type(slot, type_name::<T::Value>());
+        }
+        Err(Refused::VALUE)
     }
 }
 

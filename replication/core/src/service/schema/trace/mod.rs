@@ -14,6 +14,7 @@ mod refused;
 mod round_trip;
 mod samples;
 mod tracer;
+mod type_names;
 
 use serde::de::DeserializeOwned;
 
@@ -23,8 +24,9 @@ use crate::service::codec::without_paths;
 use crate::service::table::{TableType, scope};
 use crate::service::{Message, Rules};
 use deserializer::SlotDeserializer;
+use refused::Refused;
 use samples::Style;
-use tracer::Tracer;
+use tracer::{Location, Tracer};
 
 pub(super) use samples::SAMPLE_STRINGS;
 pub(super) use tracer::PANICS_MAX;
@@ -35,6 +37,8 @@ pub(crate) struct Traced {
     pub(crate) tables: Vec<(ShapeId, TableType)>,
     /// How some values fail to survive their encoding, which only format 1 tolerates.
     pub(crate) flaw: Option<String>,
+    /// Whether a value may change behind a shared reference, other than in a table's rows.
+    pub(crate) has_cells: bool,
 }
 
 /// Traces the postcard schema of `T` and its table types, and checks that postcard can round-trip
@@ -58,6 +62,7 @@ pub(super) fn trace_binary<T: Message>(check_tables: bool) -> Result<Traced, Str
 
         Ok(Traced {
             flaw: round_trip::find_flaw::<T>(&mut tracer, &schema, flaw)?,
+            has_cells: tracer.has_cells(&run_pass::<T>),
             schema,
             tables,
         })
@@ -102,8 +107,11 @@ pub(super) fn trace_text<T: DeserializeOwned>() -> Schema {
 
 fn explore<T: DeserializeOwned>(is_text: bool) -> Tracer {
     let mut tracer = Tracer::new(is_text);
-    tracer.explore(&|tracer, location| {
-        SlotDeserializer::enter(tracer, location, |de| T::deserialize(de).map(drop))
-    });
+    tracer.explore(&run_pass::<T>);
     tracer
+}
+
+fn run_pass<T: DeserializeOwned>(tracer: &mut Tracer, root: Location<'_>) -> Result<(), Refused> {
+    tracer.record_rust_type(root.slot, std::any::type_name::<T>());
+    SlotDeserializer::enter(tracer, root, |de| T::deserialize(de).map(drop))
 }

@@ -3,6 +3,7 @@ use std::ops::Range;
 
 use super::refused::Refused;
 use super::samples::{Sample, Style, VARIATIONS_MAX};
+use super::type_names::mentions_cell;
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
 use crate::service::table::TableType;
 
@@ -39,6 +40,8 @@ struct Slot {
     /// The containing type, or `None` for the root.
     parent: Option<CompoundId>,
     content: Content,
+    /// Whether the slot's Rust type has interior mutability, judging by its name.
+    has_cell: bool,
     /// Incremented each time the type rejects a sample.
     variation: u32,
     rejects_all_samples: bool,
@@ -91,6 +94,8 @@ pub(super) enum Goal {
     Identify(usize),
     /// Whether the struct deserializes without the field at this position.
     Omit(usize),
+    /// The name of the type inside a newtype struct.
+    Unwrap,
     /// A complete root value containing the target.
     Sample(Style),
 }
@@ -164,6 +169,35 @@ impl Tracer {
             }
             id += 1;
         }
+    }
+
+    /// Whether an explored type may have interior mutability outside the rows of its tables.
+    pub(super) fn has_cells(
+        &mut self,
+        run_pass: &dyn Fn(&mut Self, Location<'_>) -> Result<(), Refused>,
+    ) -> bool {
+        let mut queue = vec![ROOT];
+        let mut is_visited = vec![false; self.compounds.len()];
+        while let Some(slot) = queue.pop() {
+            let id = match self.slots[slot].content {
+                _ if self.slots[slot].has_cell => return true,
+                Content::Unreached | Content::Varying => return true,
+                Content::Compound(id) if !is_visited[id] => id,
+                _ => continue,
+            };
+            is_visited[id] = true;
+
+            match self.compounds[id].layout {
+                Layout::Newtype(crate::service::table::TYPE_NAME) => continue,
+                Layout::Newtype(_) => {
+                    let route = self.route_to(self.compounds[id].found_in);
+                    self.run_passes(&route, Goal::Unwrap, run_pass);
+                }
+                _ => {}
+            }
+            queue.extend(self.compounds[id].slots.clone().take(self.part_count(id)));
+        }
+        false
     }
 
     /// Repeats passes until `goal` is reached or proves unreachable.
@@ -344,6 +378,14 @@ impl Tracer {
         } else {
             Content::Varying
         };
+    }
+
+    pub(super) fn record_rust_type(&mut self, slot: SlotId, rust_type: &str) {
+        // Most passes enter a slot whose type is already known.
+        let slot = &mut self.slots[slot];
+        if slot.content == Content::Unreached || self.pass.goal == Goal::Unwrap {
+            slot.has_cell |= mentions_cell(rust_type);
+        }
     }
 
     pub(super) fn record_self_describing(&mut self, slot: SlotId, rust_type: &'static str) {
