@@ -15,6 +15,7 @@ pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         let previous = take_hook();
         set_hook(Box::new(move |info| {
+            hovercraft_core::note_panic_location(info);
             let is_caught = CAUGHT.with_borrow_mut(|caught| {
                 let Some(caught) = caught else {
                     return false;

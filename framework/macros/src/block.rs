@@ -63,7 +63,12 @@ impl Block {
         }
         block.check();
 
-        for item in block.inherent.items.iter_mut().chain(&mut block.trait_items) {
+        for item in block
+            .inherent
+            .items
+            .iter_mut()
+            .chain(&mut block.trait_items)
+        {
             if let ImplItem::Fn(function) = item {
                 transactions::restore_fields(function, block.imports_context);
                 marks::mark(function, &helpers);

@@ -138,7 +138,10 @@ impl Marker<'_> {
             let touch = touch();
             return Some(parse_quote!({ #left #operator #right; #touch }));
         };
-        let mark = mark_field(&path, quote!(assign(&#left, |__state: &mut Self| &mut __state #path)));
+        let mark = mark_field(
+            &path,
+            quote!(assign(&#left, |__state: &mut Self| &mut __state #path)),
+        );
         let value = Ident::new("__value", Span::mixed_site());
         // Both forms evaluate the right side first, since it may still borrow the field. Only the
         // first lets the field's type guide its inference, and only the second suits `+=`.
@@ -227,7 +230,9 @@ impl VisitMut for Marker<'_> {
 
     fn visit_macro_mut(&mut self, call: &mut Macro) {
         let name = call.path.segments.last().map(|it| it.ident.to_string());
-        let is_plain = PLAIN_MACROS.split(' ').any(|it| Some(it) == name.as_deref());
+        let is_plain = PLAIN_MACROS
+            .split(' ')
+            .any(|it| Some(it) == name.as_deref());
         match call.parse_body_with(Punctuated::<Expr, Token![,]>::parse_terminated) {
             Ok(mut arguments) if is_plain => {
                 self.frozen(|this| arguments.iter_mut().for_each(|it| this.visit_expr_mut(it)));
@@ -346,8 +351,10 @@ fn assigns(operator: BinOp) -> bool {
 /// Whether these `words` follow one another somewhere in `tokens`.
 fn contains(tokens: TokenStream, words: &[&str]) -> bool {
     let tokens = Vec::from_iter(tokens);
-    let is_word = |(token, word): (&TokenTree, &&str)| matches!(token, TokenTree::Ident(it) if it == word);
-    let is_inside = |token: &TokenTree| matches!(token, TokenTree::Group(it) if contains(it.stream(), words));
+    let is_word =
+        |(token, word): (&TokenTree, &&str)| matches!(token, TokenTree::Ident(it) if it == word);
+    let is_inside =
+        |token: &TokenTree| matches!(token, TokenTree::Group(it) if contains(it.stream(), words));
     tokens
         .windows(words.len())
         .any(|window| window.iter().zip(words).all(is_word))

@@ -136,6 +136,7 @@ pub fn escape_panics() {
 
 fn set_panic_hook() {
     panic::set_hook(Box::new(|info| {
+        hovercraft_core::note_panic_location(info);
         let thread = thread::current();
         let name = thread.name().unwrap_or("<unnamed>");
         let backtrace = Backtrace::capture();

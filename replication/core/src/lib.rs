@@ -78,6 +78,8 @@ pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
 pub use log::settings::{Revocation, Settings, Skip};
 pub use membership::{Addresses, Membership};
 pub use node::{Destination, Node, Output};
+#[doc(hidden)]
+pub use panics::note_panic_location;
 pub use position::{ParsePositionError, Position};
 pub use r2p2::Instant;
 pub use service::{

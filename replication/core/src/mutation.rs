@@ -42,6 +42,15 @@ macro_rules! mutations {
 }
 
 mutations! {
+    MajorityDropsCall "majority-drops-call" "docs/internals/protocol/panics.md#the-verdict"
+        "The leader drops a call that has failed on a majority, without asking the other members";
+    BuildsNotLogged "builds-not-logged" "docs/internals/protocol/panics.md#builds"
+        "A member that restarts with a fixed build answers before it has the verdicts";
+    FinishedCallDropped "finished-call-dropped" "docs/internals/protocol/panics.md#the-verdict"
+        "The leader drops a call that a member had finished before it restarted";
+    HangPresumed "hang-presumed" "docs/internals/protocol/panics.md#the-verdict"
+        "The leader presumes that a call which has hung also hangs on a silent member";
+
     PreVoteIgnored "pre-vote-ignored" "docs/internals/protocol/elections.md#partition-pause-asymmetric-loss"
         "A node starts an election without a pre-vote";
 

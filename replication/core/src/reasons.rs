@@ -21,6 +21,14 @@ pub const KEYS_FULL: &str = "there is no space for another idempotency key; retr
 /// Refusal of a request that an operator skipped.
 pub const SKIPPED: &str = "the request was skipped by decision of the operator";
 
+/// Refusal of a write that the cluster has dropped.
+pub const WRITE_FAILED: &str = "the method panicked or did not finish, and has changed nothing; \
+                                the nodes' logs have the details";
+
+/// The same, if a silent member may have executed it.
+pub const WRITE_PRESUMED_FAILED: &str = "the method panicked on all nodes that could be reached, \
+                                         and has changed nothing there; their logs have the details";
+
 /// Stands in for a refusal evicted from the reply cache.
 pub const REASON_EVICTED: &str = "the nodes no longer know the reason";
 
@@ -31,7 +39,7 @@ pub(crate) const REPLY_TOO_LARGE: &str = "executed, but the reply ";
 pub(crate) const LOST_IN_UPGRADE: &str =
     "executed before an upgrade that changed requests or replies; the reply is lost";
 
-/// Followed by the panic message.
+/// Prefix for a read that has panicked.
 pub(crate) const QUERY_PANICKED: &str = "the service panicked in a query: ";
 
 pub(crate) const MISCLASSIFIED: &str = "the leader classifies this request as a read, but the \
@@ -92,6 +100,9 @@ pub enum CallErrorKind {
     IdempotencyKeyReused,
     /// The request made the service panic, and an operator skipped it. Not executed.
     Skipped,
+    /// The write panicked, hung or killed the nodes, and was rolled back. Not executed, unless a
+    /// member was unreachable at the time: then it may have been.
+    WriteFailed,
     /// The cluster refused the request for another reason, such as running a different service, or
     /// a version that doesn't support it. Not executed.
     Refused,
@@ -119,6 +130,7 @@ impl CallErrorKind {
             KEY_REUSED => Self::IdempotencyKeyReused,
             KEYS_FULL => Self::Overloaded,
             SKIPPED => Self::Skipped,
+            WRITE_FAILED => Self::WriteFailed,
             _ if reason.starts_with(OVER_QUOTA) => Self::OverQuota,
             _ if reason.starts_with(READ_ONLY_KEY) => Self::PermissionDenied,
             _ => Self::Refused,
@@ -137,6 +149,7 @@ pub(crate) fn classify_failure(text: &str) -> (CallErrorKind, Executed, &str) {
             Executed::Yes,
             "a service upgrade dropped its reply",
         ),
+        WRITE_PRESUMED_FAILED => (CallErrorKind::WriteFailed, Executed::Maybe, text),
         MISCLASSIFIED => (CallErrorKind::Misclassified, Executed::Maybe, text),
         _ if text.starts_with(QUERY_PANICKED) => (CallErrorKind::QueryPanicked, Executed::No, text),
         _ if text.starts_with(REPLY_TOO_LARGE) => (

@@ -14,6 +14,7 @@ mod local_reads;
 mod methods;
 mod requests;
 mod restarts;
+mod rollback;
 #[cfg(not(loom))]
 mod signatures;
 mod slow_reads;

@@ -4,12 +4,14 @@
 //! clock anyway, takes that call to charge it with the time spent, and to name it in the log.
 
 use std::fmt;
+use std::sync::Arc;
 
 use r2p2::wire::ClientKey;
 
+use super::beacon::{Beacon, CALLBACK_NAMES, Running, Signal};
 use crate::id::LogIndex;
 use crate::panics::catch;
-use crate::reasons::{QUERY_PANICKED, REPLY_TOO_LARGE};
+use crate::reasons::{QUERY_PANICKED, REPLY_TOO_LARGE, WRITE_FAILED, WRITE_PRESUMED_FAILED};
 use crate::service::{Machine, MethodTable, Reply};
 
 r2p2::counters! {
@@ -18,12 +20,17 @@ r2p2::counters! {
 
     /// Calls of the method. Every node counts a write, but only one node counts a read.
     calls,
-    /// Calls that returned an error, were refused, panicked in a read or had too large a reply.
+    /// Calls that returned an error, were refused, panicked or had too large a reply.
     errors,
     /// Calls that this node answered. Their sum over all nodes counts each call once.
     answered_calls,
     /// Errors among the calls that this node answered.
     answered_errors,
+    /// Calls that panicked, hung or killed the process.
+    panics,
+    /// Calls that returned an error after changing a plain field, and had to be undone by decoding
+    /// all plain fields again.
+    rebuilds,
 }
 
 /// A method that this node has known in any version since startup.
@@ -92,7 +99,7 @@ impl fmt::Display for CallerKey {
 pub enum CallFailure {
     /// The node or the service refused to execute it.
     Refused,
-    /// A read panicked.
+    /// It panicked, hung or killed the process.
     Panicked,
     /// The reply exceeded the limit on size or nesting.
     ReplyTooLarge,
@@ -113,12 +120,15 @@ impl CallFailure {
 
     fn of(reply: &Reply) -> Option<Self> {
         let has_prefix = |prefix: &str| reply.as_bytes().starts_with(prefix.as_bytes());
-        if reply.refused() {
-            Some(Self::Refused)
-        } else if !reply.failed() {
+        if !reply.refused() && !reply.failed() {
             None
-        } else if has_prefix(QUERY_PANICKED) {
+        } else if [QUERY_PANICKED, WRITE_FAILED, WRITE_PRESUMED_FAILED]
+            .into_iter()
+            .any(has_prefix)
+        {
             Some(Self::Panicked)
+        } else if reply.refused() {
+            Some(Self::Refused)
         } else if has_prefix(REPLY_TOO_LARGE) {
             Some(Self::ReplyTooLarge)
         } else {
@@ -142,6 +152,7 @@ pub(super) struct Calls {
     latest: Option<Call>,
     /// Kept apart from `latest`, which the next operation of a bundle replaces.
     latest_failed: Option<Call>,
+    beacon: Option<Arc<dyn Beacon>>,
 }
 
 /// Finds the counted method for a request in one encoding.
@@ -190,6 +201,7 @@ impl Calls {
             active_since: 0,
             latest: None,
             latest_failed: None,
+            beacon: None,
         }
     }
 
@@ -202,7 +214,53 @@ impl Calls {
             let lookup = Lookup::new(table, &mut self.methods);
             self.former = std::mem::replace(&mut self.active, lookup);
             self.active_since = index;
+            self.name_methods();
         }
+    }
+
+    pub(super) fn set_beacon(&mut self, beacon: Arc<dyn Beacon>) {
+        self.beacon = Some(beacon);
+        self.name_methods();
+    }
+
+    fn name_methods(&self) {
+        let methods = self.methods.iter().map(CountedMethod::name);
+        let names = CALLBACK_NAMES.into_iter().chain(methods);
+        if let Some(beacon) = &self.beacon {
+            beacon.name_methods(names.map(str::to_owned).collect());
+        }
+    }
+
+    /// Returns what to [show](super::beacon::show) while this thread executes `request`.
+    #[inline(always)]
+    pub(super) fn shown(
+        &self,
+        request: &[u8],
+        running: impl FnOnce() -> Running,
+    ) -> Option<(&dyn Beacon, Running, usize)> {
+        let beacon = self.beacon.as_deref()?;
+        let method = CALLBACK_NAMES.len() + self.active.method_of(request);
+        Some((beacon, running(), method))
+    }
+
+    /// The same for another thread.
+    pub(super) fn signal(
+        &self,
+        request: &[u8],
+        running: impl FnOnce() -> Running,
+    ) -> Option<Signal> {
+        let (_, running, method) = self.shown(request, running)?;
+        Some(Signal {
+            beacon: Arc::clone(self.beacon.as_ref()?),
+            running,
+            method,
+        })
+    }
+
+    /// Returns the request's first byte, if it tells methods apart.
+    pub(super) fn method_byte(&self, request: &[u8]) -> Option<u8> {
+        let has_methods = self.active.table.names().len() > 1;
+        request.first().copied().filter(|_| has_methods)
     }
 
     /// Counts a call whose reply has been through `finish_reply`.
@@ -243,6 +301,8 @@ impl Calls {
         });
         if is_error || reply.failed() || reply.refused() {
             self.mark_latest_as_error(is_replier, reply);
+        } else if reply.was_rebuilt() {
+            self.methods[method].counters.rebuilds += 1;
         }
     }
 
@@ -256,6 +316,8 @@ impl Calls {
         counters.answered_errors += u64::from(is_replier);
 
         call.failure = CallFailure::of(reply);
+        counters.panics += u64::from(call.failure == Some(CallFailure::Panicked));
+        counters.rebuilds += u64::from(reply.was_rebuilt());
         // Otherwise every node would log a failed write, and again when it replays the entry.
         if is_replier && call.failure.is_some() {
             self.latest_failed = Some(*call);

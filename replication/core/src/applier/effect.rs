@@ -33,7 +33,7 @@ pub enum Effect {
     BelowWindow,
     /// The request is above its session's window.
     AboveWindow,
-    /// An operator chose to skip the operation.
+    /// The operation has failed, or the cluster has dropped it.
     Skipped,
     /// The work was ignored because the service has panicked.
     Halted,
@@ -113,7 +113,7 @@ r2p2::counters! {
     entries_ignored_below_window,
     /// Log entries ignored because their sequence number was above the session's window.
     entries_ignored_above_window,
-    /// Log entries skipped at an operator's request.
+    /// Operations that were dropped, because they failed or an operator skipped them.
     entries_ignored_excluded,
     /// Work items, such as committed entries, ignored after the service panicked.
     work_ignored_service_halted,
@@ -122,6 +122,12 @@ r2p2::counters! {
     /// Retransmissions with no cached reply, and direct reads from incompatible clients, left
     /// unanswered.
     retransmissions_unanswered,
+    /// Writes that panicked, hung or killed the process.
+    writes_failed,
+    /// Timers and session callbacks that did so. They are tried again later.
+    callbacks_failed,
+    /// Session callbacks that were dropped, because 1,048,576 were waiting for another try.
+    callbacks_dropped,
     /// Queries that panicked.
     reads_panicked,
     /// Calls of the service's `prefetch` or `prefetch_timer` that panicked.

@@ -9,6 +9,7 @@
 //!    - 3: wall clock, timers and unacknowledged events
 //!    - 4: reply hash (u64), the build's service version (u32) and its complement
 //!    - 5: `Numbering::to_numbers`, present only after a bundle or callback
+//!    - 6: the session callbacks that wait for another try, if any: time, client and kind (u64s)
 //!    - 0: end of sections, with no length
 //! 3. Service state, in blocks prefixed with their length (u32). An empty block ends it, so the
 //!    service can read to EOF and truncation is still detected.
@@ -45,6 +46,7 @@ const SECTION_SESSIONS: u16 = 2;
 const SECTION_PENDING: u16 = 3;
 const SECTION_HASHES: u16 = 4;
 const SECTION_NUMBERING: u16 = 5;
+const SECTION_RETRIES: u16 = 6;
 
 /// The replicated state at one index, which another thread can write out while the node runs.
 ///
@@ -79,6 +81,7 @@ pub(super) struct Sections {
     pub(super) sessions: SessionTable,
     pub(super) clock: AgreedClock,
     pub(super) timers: Timers,
+    pub(super) retries: Timers,
     pub(super) unacknowledged: Unacknowledged,
     pub(super) replies_hash: u64,
 }
@@ -206,6 +209,15 @@ impl Head {
                 write_u64s(to, numbers.iter().copied())
             })?;
         }
+        if !sections.retries.is_empty() {
+            write_section(to, SECTION_RETRIES, |to| {
+                let retries = sections.retries.stored();
+                write_u64s(
+                    to,
+                    retries.flat_map(|(due, id, kind)| [due.as_nanos(), id, kind]),
+                )
+            })?;
+        }
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
@@ -275,6 +287,18 @@ impl Head {
             }
             kind = u16::from_be_bytes(read_array(from)?);
         }
+        let mut retries = Timers::default();
+        if kind == SECTION_RETRIES {
+            let len = u64::from_be_bytes(read_array(from)?);
+            let bytes = read_exactly(from, len)?;
+            for retry in bytes.as_chunks().0.as_chunks().0 {
+                let [due, id, kind] = retry.map(u64::from_be_bytes);
+                retries
+                    .load((Instant::from_nanos(due), id, kind))
+                    .map_err(|_| damaged("too many callbacks wait for another try"))?;
+            }
+            kind = u16::from_be_bytes(read_array(from)?);
+        }
         if kind != SECTION_END {
             return Err(damaged("it contains an unknown section"));
         }
@@ -286,6 +310,7 @@ impl Head {
             sessions,
             clock,
             timers,
+            retries,
             unacknowledged,
             replies_hash,
         };
@@ -306,6 +331,7 @@ impl Sections {
             settings,
             clock: AgreedClock::default(),
             timers: Timers::default(),
+            retries: Timers::default(),
             unacknowledged: Unacknowledged::default(),
             replies_hash: 0,
         }
@@ -323,10 +349,15 @@ impl Sections {
             [
                 clock.zero.as_nanos(),
                 clock.floor.as_nanos(),
-                timers.len() as u64,
+                timers.stored_len() as u64,
             ],
         )?;
-        write_u64s(to, timers.iter().flat_map(|(due, id)| [due.as_nanos(), id]))?;
+        write_u64s(
+            to,
+            timers
+                .stored()
+                .flat_map(|(due, id, _)| [due.as_nanos(), id]),
+        )?;
         unacknowledged.write(to)
     }
 }
@@ -441,7 +472,7 @@ fn read_pending(
         let due = Instant::from_nanos(from.u64()?);
         let id = from.u64()?;
         timers
-            .set(id, due)
+            .load((due, id, 0))
             .map_err(|_| SnapshotError::Damaged("there are too many timers"))?;
     }
 

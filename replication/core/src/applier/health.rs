@@ -5,9 +5,10 @@ use crate::log::settings::Skip;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     condition: Condition,
-    /// The entry that an operator last chose to skip, or 0.
+    /// The entry that the cluster last chose to skip, or 0.
     skipped_index: LogIndex,
     skipped_parts: Skip,
+    given_up: Vec<LogIndex>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -47,12 +48,39 @@ impl Health {
         };
     }
 
+    pub(super) fn resume(&mut self) {
+        self.condition = Condition::Healthy;
+    }
+
+    /// Makes the entry at `index` wait for all earlier ones, as a skipped one does.
+    pub(super) fn give_up_in(&mut self, index: LogIndex) {
+        self.given_up.push(index);
+    }
+
+    /// Whether some call of the entry at `index` must not run, so that none may start early.
+    pub(super) fn has_omissions(&self, index: LogIndex) -> bool {
+        self.is_skipped(index) || self.given_up.contains(&index)
+    }
+
+    #[inline]
+    pub(super) fn has_given_up(&self) -> bool {
+        !self.given_up.is_empty()
+    }
+
+    /// Forgets all but the calls that were given up.
+    pub(super) fn reset(&mut self) {
+        *self = Self {
+            given_up: std::mem::take(&mut self.given_up),
+            ..Self::default()
+        };
+    }
+
     pub(super) fn skip(&mut self, index: LogIndex, parts: Skip) {
         self.skipped_index = index;
         self.skipped_parts = parts;
     }
 
-    pub(super) fn is_skipped(&self, index: LogIndex) -> bool {
+    fn is_skipped(&self, index: LogIndex) -> bool {
         self.skipped_index == index
     }
 
@@ -62,10 +90,6 @@ impl Health {
         } else {
             Skip::default()
         }
-    }
-
-    pub(super) fn should_skip_callbacks(&self, index: LogIndex) -> bool {
-        self.is_skipped(index) && self.skipped_parts.contains(Skip::CALLBACKS)
     }
 
     pub(super) fn should_skip_operation(&self, index: LogIndex, position: u8) -> bool {
@@ -94,6 +118,7 @@ mod tests {
             index: 5,
             position: 0,
             cause: Cause::SessionEnd,
+            failure: None,
         };
 
         health.record_panic(halt);
@@ -104,18 +129,18 @@ mod tests {
         health.record_restore(true);
         assert!(
             health.is_healthy()
-                && health.should_skip_callbacks(5)
+                && health.skip_at(5).contains(Skip::CALLBACKS)
                 && !health.should_skip_operation(5, 0)
         );
 
         health.skip(6, Skip::FIRST);
-        assert!(health.should_skip_operation(6, 0) && !health.should_skip_callbacks(5));
+        assert!(health.should_skip_operation(6, 0) && !health.skip_at(5).contains(Skip::CALLBACKS));
 
         health.skip(7, Skip::operation(2));
         assert!(
             health.should_skip_operation(7, 2)
                 && !health.should_skip_operation(7, 0)
-                && !health.should_skip_callbacks(7)
+                && !health.skip_at(7).contains(Skip::CALLBACKS)
         );
 
         health.record_restore(false);

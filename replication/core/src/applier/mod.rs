@@ -6,8 +6,10 @@
 //! An entry's effect on `Replicated` depends only on the entry and on `Replicated` itself. Which
 //! node was chosen to answer the request only affects the packets that are sent.
 
+mod beacon;
 mod calls;
 mod config;
+mod containment;
 pub(crate) mod digests;
 mod direct_read;
 mod effect;
@@ -44,11 +46,11 @@ use crate::Format;
 pub use crate::applier::digests::StateDigest;
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
-use crate::log::settings::Settings;
+use crate::log::settings::{Settings, Skip};
 use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
-use crate::panics::catch;
-use crate::reasons::SKIPPED;
+use crate::panics::{catch, watch_locations};
+use crate::reasons::{SKIPPED, WRITE_FAILED};
 pub use crate::restore::RestoreError;
 use crate::service::table::{Meter, scope};
 use crate::service::{
@@ -59,13 +61,15 @@ use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
+use beacon::show;
+pub use beacon::{Beacon, CallId, GivenUp, Running};
 use calls::Calls;
 pub use calls::{Call, CallFailure, CallerKey, CountedMethod, MethodCounters};
 pub use config::ApplierConfig;
 pub use direct_read::{DirectRead, ExecutedReads};
 pub use effect::{ApplierCounters, Effect};
 use failure::Panic;
-pub use failure::{ApplyPanic, Cause, Halt};
+pub use failure::{ApplyPanic, Cause, Failure, Halt};
 pub use frozen::{Frozen, read_clock};
 use frozen::{Head, StoreVersion};
 use health::Health;
@@ -148,6 +152,7 @@ impl Applier {
     /// # Panics
     /// If `reply_max` is [too large](ApplierConfig::settings) or a session limit is invalid.
     pub fn new(service: impl Into<Box<dyn Machine>>, config: ApplierConfig) -> Self {
+        watch_locations();
         let mut service = service.into();
         Self {
             me: config.me,
@@ -186,6 +191,24 @@ impl Applier {
             running_reads: reads.clone(),
             ..self
         }
+    }
+
+    /// Shows each call of the service to `beacon`.
+    #[must_use]
+    pub fn with_beacon(mut self, beacon: Arc<dyn Beacon>) -> Self {
+        self.replicated.set_beacon(Arc::clone(&beacon));
+        self.calls.set_beacon(beacon);
+        self
+    }
+
+    /// Treats these calls as failed, without running them.
+    #[must_use]
+    pub fn with_given_up(mut self, calls: Vec<GivenUp>) -> Self {
+        for given_up in &calls {
+            self.health.give_up_in(given_up.call.index);
+        }
+        self.replicated.containment_mut().give_up(calls);
+        self
     }
 
     /// Keeps the service's tables on disk, in `store`.
@@ -229,8 +252,8 @@ impl Applier {
     ///
     /// # Errors
     /// If the service panics while applying an entry, which then gets no reply and doesn't count as
-    /// applied. The applier ignores all work until it is reset or restored
-    /// (docs/internals/protocol/divergence.md#panics).
+    /// applied. The applier ignores all work until it is resumed, reset or restored
+    /// (docs/internals/protocol/panics.md).
     ///
     /// # Panics
     /// - If an entry is out of order or is missing its body.
@@ -244,9 +267,15 @@ impl Applier {
             executed.last = executed.last.max(read.number);
         }
 
-        // A panic may have left the service half modified, so nothing may read or change it until
-        // its state is replaced.
-        if !self.health.is_healthy() && !matches!(work, Work::Reset) {
+        // After a panic, the state is half modified or rests on a verdict that may never come, so
+        // nothing may read or change it.
+        let is_stateless = |work: &Work| {
+            matches!(
+                work,
+                Work::Reset | Work::Resume(..) | Work::Forwarders(_) | Work::Epoch(_)
+            )
+        };
+        if !self.health.is_healthy() && !is_stateless(&work) {
             self.assert_usable();
             // A client retransmits, but a local read has a caller that needs a result.
             if let Work::LocalRead { id, .. } = work
@@ -326,6 +355,7 @@ impl Applier {
                 Effect::Hashed
             }
             Work::Reset => self.reset(),
+            Work::Resume(index, verdict) => self.resume_after(index, verdict, send),
             Work::Skip(index, parts) => {
                 self.health.skip(index, parts);
                 Effect::Settings
@@ -530,10 +560,12 @@ impl Applier {
         let entry_context = EntryContext {
             index,
             time,
-            is_skipped: self.health.should_skip_callbacks(index),
+            verdict: self.health.skip_at(index),
+            contains_panics: self.replicated.contains_panics(),
+            is_tick: entry.kind == EntryKind::Tick,
         };
 
-        let result = if entry.kind == EntryKind::Request {
+        let mut result = if entry.kind == EntryKind::Request {
             // If a bundle is being resumed, its callbacks have already run.
             let callbacks = if part.position == 0 {
                 self.replicated
@@ -567,6 +599,13 @@ impl Applier {
             }
         };
 
+        if self.replicated.containment().has_failures()
+            && matches!(result, Ok(None))
+            && !self.replicated.is_in_bundle()
+        {
+            result = self.end_failed_entry(committed, send).map(|()| None);
+        }
+
         self.reply_writer.set_redirect(None);
         self.table_growth += scope::growth() - growth_before;
         result
@@ -582,6 +621,8 @@ impl Applier {
         send: &mut Transmit<'_>,
         should_continue: &mut ShouldContinue<'_>,
     ) -> Result<Option<u8>, ApplyPanic> {
+        let is_assigned = shared.is_replier;
+        shared.is_replier &= !self.replicated.containment().is_undecided();
         let mut operations = committed.operations();
         loop {
             let operation = operations
@@ -607,7 +648,16 @@ impl Applier {
                 }
             };
 
-            self.finish_operation(shared.is_replier, operation, effect, send);
+            let mut is_answered = shared.is_replier;
+            if self.replicated.containment().has_failures() {
+                let containment = self.replicated.containment_mut();
+                shared.is_replier &= !containment.is_undecided();
+                is_answered = shared.is_replier && effect != Effect::Skipped;
+                if is_assigned && !is_answered {
+                    containment.answer_later(operation);
+                }
+            }
+            self.finish_operation(is_answered, operation, effect, send);
             let should_pause = !should_continue(self, operation, effect);
             // A `Member` is one operation of a bundle that was split for the scheduler. The others
             // come as work items of their own.
@@ -634,7 +684,8 @@ impl Applier {
         if self.replicated.has_new_messages() {
             let deliver: &mut replicated::Deliver<'_> =
                 &mut |message, to| self.reply_writer.send_message(message, to, send);
-            let deliver = if is_replier { Some(deliver) } else { None };
+            let may_send = is_replier && !self.replicated.containment().is_undecided();
+            let deliver = if may_send { Some(deliver) } else { None };
             self.replicated
                 .queue_events(operation.index, &mut self.counters, deliver);
         }
@@ -648,15 +699,143 @@ impl Applier {
         self.count_effect(effect);
     }
 
+    /// Halts in the middle of an entry, with a state that must be reloaded.
     #[cold]
     fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
-        self.health.record_panic(Halt {
+        let failures = self.undecided_failures(operation.index, false);
+        let failure = failures.and_then(|(halt, _)| halt.failure);
+        let halt = Halt {
             index: operation.index,
             position: operation.part.position,
             cause: panic.cause,
-        });
-        self.drop_waiting_reads(Unavailable::Halted(operation.index));
+            failure: failure.filter(|_| panic.is_contained),
+        };
+        self.record_halt(halt);
         ApplyPanic::new(operation, self.calls.name_of(&operation.body), panic)
+    }
+
+    fn record_halt(&mut self, halt: Halt) {
+        self.health.record_panic(halt);
+        self.drop_waiting_reads(Unavailable::Halted(halt.index));
+    }
+
+    fn undecided_failures(&self, index: LogIndex, is_intact: bool) -> Option<(Halt, Panic)> {
+        let containment = self.replicated.containment();
+        containment.halt(index, is_intact, |body| self.calls.method_byte(body))
+    }
+
+    /// Ends an entry in which calls have failed, or halts until the cluster has agreed to that.
+    #[cold]
+    fn end_failed_entry(
+        &mut self,
+        entry: &Committed,
+        send: &mut Transmit<'_>,
+    ) -> Result<(), ApplyPanic> {
+        let Some((halt, panic)) = self.undecided_failures(entry.index, true) else {
+            self.settle_failures(self.health.skip_at(entry.index), send);
+            return Ok(());
+        };
+
+        let failed = self
+            .replicated
+            .containment()
+            .failed_operation(halt.position);
+        let operation = failed.unwrap_or(entry);
+        let panic = ApplyPanic::new(operation, self.calls.name_of(&operation.body), panic);
+        // In `unreplicated` mode, there is nobody to ask.
+        if !self.replicated.has_logged_settings() {
+            tracing::error!(reason = panic.to_string(), "a call has failed");
+            self.settle_failures(Skip::default(), send);
+            return Ok(());
+        }
+        self.record_halt(halt);
+        Err(panic)
+    }
+
+    #[cold]
+    fn resume_after(&mut self, index: LogIndex, verdict: Skip, send: &mut Transmit<'_>) -> Effect {
+        // A snapshot may have replaced the state since.
+        if self
+            .halt()
+            .is_some_and(|it| it.index == index && it.is_intact())
+        {
+            self.health.resume();
+            self.reply_writer.set_timing(None);
+            self.settle_failures(verdict, send);
+        }
+        Effect::Settings
+    }
+
+    /// Records the replies to the entry's failed operations, and sends those that have waited.
+    fn settle_failures(&mut self, verdict: Skip, send: &mut Transmit<'_>) {
+        let (failed, unanswered) = self.replicated.containment_mut().finish();
+        for (session, operation) in &failed {
+            let reply = self.reply_writer.cleared_reply();
+            explain_failure(verdict, reply);
+            self.replicated.record_reply(*session, operation, reply);
+            let is_replier = unanswered.iter().any(|it| it.part == operation.part);
+            self.calls.count(
+                &operation.body,
+                operation.entry.request.key,
+                is_replier,
+                reply,
+            );
+        }
+
+        // The reads among them weren't executed, and their clients retransmit.
+        for Committed { entry, .. } in &unanswered {
+            if self.resend_reply(&entry.request, send) != Effect::ReplyRetransmitted {
+                self.reply_writer.queue_feedback(&entry.request);
+            }
+        }
+    }
+
+    /// Handles a write that has panicked. Fails unless the entry can go on without it.
+    #[cold]
+    fn fail_write(
+        &mut self,
+        session: Option<Handle>,
+        operation: &Committed,
+        panic: Panic,
+    ) -> Result<Effect, ApplyPanic> {
+        if !self.replicated.contains_panics() || panic.is_local() {
+            return Err(self.halt_at(operation, panic));
+        }
+
+        self.note_failed_write(session, operation);
+        match self.replicated.contain(operation.part.position, panic) {
+            Ok(()) => Ok(Effect::Skipped),
+            Err(panic) => Err(self.halt_at(operation, panic)),
+        }
+    }
+
+    /// Leaves out a write that the cluster has dropped or we have given up, and returns whether it
+    /// is one. For format 2.
+    #[cold]
+    fn omit_write(
+        &mut self,
+        session: Option<Handle>,
+        operation: &Committed,
+        context: &QueryContext,
+    ) -> bool {
+        let position = operation.part.position;
+        let call = CallId::operation(operation.index, position);
+        let containment = self.replicated.containment_mut();
+        let is_omitted = self.health.should_skip_operation(operation.index, position)
+            || containment.note_given_up(call, position, || Panic::given_up(Cause::Write));
+        if is_omitted {
+            self.replicated.omit_write(context, &operation.body);
+            self.note_failed_write(session, operation);
+        }
+        is_omitted
+    }
+
+    fn note_failed_write(&mut self, session: Option<Handle>, operation: &Committed) {
+        self.counters.writes_failed += 1;
+        self.reply_writer.cleared_reply().refuse(WRITE_FAILED);
+        self.replicated
+            .containment_mut()
+            .fail_operation(session, operation);
     }
 
     #[inline(never)]
@@ -711,7 +890,8 @@ impl Applier {
         self.calls
             .follow_version(self.replicated.service(), entry_context.index);
         self.reply_writer.apply_settings(self.replicated.settings());
-        self.replicated.recheck_sessions(entry_context, &previous)?;
+        self.replicated
+            .recheck_sessions(entry_context, &previous, &mut self.counters)?;
         self.replicated
             .close_sessions(entry_context, &mut self.counters)?;
         tracing::debug!(
@@ -893,6 +1073,16 @@ impl Applier {
             Effect::Wrote
         };
 
+        let is_skipped = self.health.should_skip_operation(index, part.position);
+        if (is_skipped || self.health.has_given_up())
+            && runs_here
+            && !entry.read_only
+            && self.replicated.contains_panics()
+            && self.omit_write(*session, operation, context)
+        {
+            return Ok(Effect::Skipped);
+        }
+
         let reply = self.reply_writer.cleared_reply();
         if !runs_here {
             if let Some(Started::Write(mut job)) = started.take() {
@@ -900,10 +1090,10 @@ impl Applier {
                 let executed = job.retire(&mut self.replicated, reply);
                 self.scheduler.recycle(job);
                 if let Err(panic) = executed {
-                    return Err(self.halt_at(operation, panic));
+                    return self.fail_write(*session, operation, panic);
                 }
             }
-        } else if self.health.should_skip_operation(index, part.position) {
+        } else if is_skipped {
             skip_operation(operation, reply);
             effect = Effect::Skipped;
         } else if entry.read_only {
@@ -923,7 +1113,7 @@ impl Applier {
             // retransmission with IN_PROGRESS while we are inside the service.
             self.running_reads.enter(&entry.request);
             let offer = run_query(
-                service,
+                (service, &self.calls),
                 slow_reads,
                 context,
                 body,
@@ -936,8 +1126,12 @@ impl Applier {
                 self.add_slow_read(offer, Reader::logged(operation, client), (index, &*context));
                 return Ok(effect);
             }
-        } else if let Err(panic) = self.replicated.apply_write(*context, body, reply) {
-            return Err(self.halt_at(operation, panic));
+        } else {
+            let running = || self.replicated.running(index, part.position);
+            let shown = self.calls.shown(body, running);
+            if let Err(panic) = show(shown, || self.replicated.apply_write(*context, body, reply)) {
+                return self.fail_write(*session, operation, panic);
+            }
         }
 
         reply_writer::finish_reply(reply, &mut self.counters);
@@ -1005,7 +1199,7 @@ impl Applier {
         self.replicated
             .close_sessions(entry_context, &mut self.counters)?;
         self.replicated
-            .notify_session_opened(entry_context, client)?;
+            .notify_session_opened(entry_context, client, &mut self.counters)?;
         Ok(Effect::SessionOpened)
     }
 
@@ -1079,16 +1273,11 @@ impl Applier {
             .replicated
             .timer_count()
             .saturating_sub(self.timers_left);
-        let skip = self.health.skip_at(entry_context.index);
         let store = self.store().cloned();
         let is_cold = || store.as_ref().is_some_and(|store| store.is_cold());
-        let has_backlog = self.replicated.fire_timers(
-            entry_context,
-            count_max,
-            skip,
-            is_cold,
-            &mut self.counters,
-        )?;
+        let has_backlog =
+            self.replicated
+                .fire_timers(entry_context, count_max, is_cold, &mut self.counters)?;
 
         self.counters.ticks_with_timer_backlog += u64::from(has_backlog);
         self.timers_left = self.replicated.timer_count();
@@ -1155,7 +1344,7 @@ impl Applier {
         self.running_reads.enter(request);
         let (offer, expiry) = time_use::observe(|| {
             run_query(
-                self.replicated.service(),
+                (self.replicated.service(), &self.calls),
                 Some(&self.slow_reads),
                 &context,
                 body,
@@ -1257,7 +1446,7 @@ impl Applier {
     ) -> Option<ViewOffer> {
         let reply = self.reply_writer.cleared_reply();
         let offer = run_query(
-            self.replicated.service(),
+            (self.replicated.service(), &self.calls),
             may_use_view.then_some(&self.slow_reads),
             context,
             body,
@@ -1281,9 +1470,13 @@ impl Applier {
             Reader::Client(_) => Effect::Queried,
         };
         let header = self.reply_writer.header_fields();
-        let has_started = self
-            .slow_reads
-            .add((offer, reader), place, header, &mut self.counters);
+        let has_started = self.slow_reads.add(
+            (offer, reader),
+            &self.calls,
+            place,
+            header,
+            &mut self.counters,
+        );
         if has_started {
             effect
         } else {
@@ -1661,7 +1854,7 @@ impl Applier {
 
         self.reply_writer.apply_settings(self.replicated.settings());
         self.calls.follow_version(self.replicated.service(), 0);
-        self.health = Health::default();
+        self.health.reset();
         self.pipeline.reset();
         Effect::Settings
     }
@@ -1684,7 +1877,9 @@ impl Applier {
     /// Index of the last applied entry.
     #[inline]
     pub fn applied(&self) -> LogIndex {
-        self.replicated.applied()
+        // An entry with failed calls only counts once it has its verdict.
+        let halt = self.health.halt();
+        halt.map_or(self.replicated.applied(), |halt| halt.index - 1)
     }
 
     /// Like [`applied`](Self::applied), but includes a partly executed bundle.
@@ -1732,12 +1927,17 @@ impl Applier {
         self.local_replies.drain(..)
     }
 
+    /// Tells the service how long the driver has just spent executing work.
+    pub fn record_busy_time(&mut self, duration: Duration) {
+        self.replicated.record_busy_time(duration);
+    }
+
     /// Where the service panicked, for [`Node::handle_halted`](crate::Node::handle_halted).
     pub fn halt(&self) -> Option<Halt> {
         self.health.halt()
     }
 
-    /// Index of the entry on which the service panicked, until the state is restored.
+    /// Index of the entry on which the service panicked, until it continues.
     pub fn halted(&self) -> Option<LogIndex> {
         self.halt().map(|halt| halt.index)
     }
@@ -1854,6 +2054,16 @@ impl Applier {
     }
 }
 
+fn explain_failure(verdict: Skip, reply: &mut Reply) {
+    if verdict.contains(Skip::BY_OPERATOR) {
+        reply.refuse(SKIPPED);
+    } else if verdict.contains(Skip::PRESUMED) {
+        reply.fail_as_presumed();
+    } else {
+        reply.refuse(WRITE_FAILED);
+    }
+}
+
 #[cold]
 fn skip_operation(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
     tracing::warn!(
@@ -1867,22 +2077,23 @@ fn skip_operation(Committed { index, entry, .. }: &Committed, reply: &mut Reply)
 /// Executes a read, unless `slow_reads` is given and the service offers to run it on a view.
 #[inline]
 fn run_query(
-    service: &dyn Machine,
+    (service, calls): (&dyn Machine, &Calls),
     slow_reads: Option<&SlowReads>,
     context: &QueryContext,
     body: &Bytes,
     reply: &mut Reply,
     counters: &mut ApplierCounters,
 ) -> Option<ViewOffer> {
-    let offer = catch(|| {
+    let query = || {
         if let Some(slow_reads) = slow_reads {
             return slow_reads.view_or_query(service, body, Some((context, &mut *reply)));
         }
         service.query(body, context, reply);
         None
-    });
-    offer.unwrap_or_else(|message| {
-        reply_writer::fail_read(&message, reply, counters);
+    };
+    let offer = show(calls.shown(body, || Running::Read), || catch(query));
+    offer.unwrap_or_else(|_| {
+        reply_writer::fail_read(reply, counters);
         None
     })
 }

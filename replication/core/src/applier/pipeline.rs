@@ -93,7 +93,7 @@ impl Pipeline {
             time = time.max(entry.time);
             let is_executable = entry.kind == EntryKind::Request
                 && !entry.is_refused()
-                && !health.is_skipped(index);
+                && !health.has_omissions(index);
             if !is_executable || time >= next_expiry {
                 return;
             }

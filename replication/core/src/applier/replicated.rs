@@ -1,10 +1,13 @@
 use std::io::Read;
 use std::num::NonZeroU64;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use r2p2::wire::{Sack, Session, SessionTerms};
 use r2p2::{Handle, Instant};
 
+use super::beacon::{Beacon, CallId, Running, show};
+use super::containment::{Containment, Fate};
 use super::digests::StateDigest;
 use super::failure::{Cause, Panic};
 use super::fingerprint::fingerprint;
@@ -24,12 +27,20 @@ use crate::panics::catch;
 use crate::restore::RestoreError;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions,
-    QueryContext, Reply, Seed, Timeline, Timers, UnixTime,
+    QueryContext, Reply, SavedTimer, Seed, SessionEnd, Timeline, Timers, UnixTime,
 };
 use crate::session::{Admission, Compatibility, Sender, SessionTable};
 use crate::table::{ByteTable, Summary};
 
 const PROBES_PER_BATCH_MAX: usize = 256;
+
+/// The session callbacks, by their number in `retries`. `None` stands for a new session.
+const SESSION_CALLBACKS: [Option<SessionEnd>; 4] = [
+    None,
+    Some(SessionEnd::Closed),
+    Some(SessionEnd::Expired),
+    Some(SessionEnd::Evicted),
+];
 
 /// The second argument is the client's address and key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, Sender) + 'a;
@@ -52,6 +63,12 @@ pub(super) struct Replicated {
     seed: Seed,
     sessions: SessionTable,
     effects: Effects,
+    /// The session callbacks that have failed or were deferred. The id is the client's, and the mask
+    /// an index into [`SESSION_CALLBACKS`].
+    retries: Timers,
+    /// Empty between entries, except while halted.
+    containment: Containment,
+    beacon: Option<Arc<dyn Beacon>>,
     unacknowledged: Unacknowledged,
     clock: AgreedClock,
     /// Running sum of the hashes of all write replies and events, plus a typed service's initial
@@ -67,7 +84,18 @@ pub(super) struct EntryContext {
     pub(super) index: LogIndex,
     /// The entry's log time, clamped so that it never goes backwards.
     pub(super) time: Instant,
-    pub(super) is_skipped: bool,
+    /// The calls that the cluster has dropped.
+    pub(super) verdict: Skip,
+    /// Whether the entry follows format 2, in which a panic only fails its call.
+    pub(super) contains_panics: bool,
+    pub(super) is_tick: bool,
+}
+
+impl EntryContext {
+    /// Whether an operator has dropped all of the entry's callbacks, as only format 1 does.
+    fn skips_callbacks(self) -> bool {
+        !self.contains_panics && self.verdict.contains(Skip::CALLBACKS)
+    }
 }
 
 /// What the node needs to know about the applied state, for example to schedule timers and probes.
@@ -144,6 +172,9 @@ impl Replicated {
             settings,
             settings_hash: 0,
             effects: Effects::default(),
+            retries: Timers::default(),
+            containment: Containment::default(),
+            beacon: None,
             unacknowledged: Unacknowledged::default(),
             clock: AgreedClock::default(),
             replies_hash: 0,
@@ -195,7 +226,7 @@ impl Replicated {
             .token_surplus(self.applied, self.settings.timeline);
         ApplyReport {
             next_expiry: self.next_expiry(),
-            next_timer: self.effects.timers.next().unwrap_or(Instant::FAR_FUTURE),
+            next_timer: self.next_timer(),
             timer_run: TimerRun::default(),
             clock: self.clock,
             has_messages: self.unacknowledged.has_unacknowledged(),
@@ -204,6 +235,62 @@ impl Replicated {
             table_growth: 0,
             table_usage: 0,
         }
+    }
+
+    fn next_timer(&self) -> Instant {
+        let next = |timers: &Timers| timers.next().unwrap_or(Instant::FAR_FUTURE);
+        next(&self.effects.timers).min(next(&self.retries))
+    }
+
+    #[inline]
+    pub(super) fn containment(&self) -> &Containment {
+        &self.containment
+    }
+
+    #[inline]
+    pub(super) fn containment_mut(&mut self) -> &mut Containment {
+        &mut self.containment
+    }
+
+    pub(super) fn set_beacon(&mut self, beacon: Arc<dyn Beacon>) {
+        self.beacon = Some(beacon);
+    }
+
+    /// Whether a panic in the next entry only fails its call.
+    #[inline]
+    pub(super) fn contains_panics(&self) -> bool {
+        self.key_budget.is_some()
+    }
+
+    /// Describes a write of the current settings to a beacon.
+    #[inline]
+    pub(super) fn running(&self, index: LogIndex, position: u8) -> Running {
+        if self.contains_panics() {
+            Running::Write(CallId::operation(index, position))
+        } else {
+            Running::Unlimited(index)
+        }
+    }
+
+    /// Notes the panic of a call that has been marked as failed. Fails unless the entry can go on.
+    #[cold]
+    pub(super) fn contain(&mut self, position: u8, mut panic: Panic) -> Result<(), Panic> {
+        panic.is_contained = true;
+        self.containment.note_panic(position, panic.clone());
+        if self.service.has_rolled_back() {
+            Ok(())
+        } else {
+            Err(panic)
+        }
+    }
+
+    /// Has the effect of a write that fails. A panic here would also have ended that write early.
+    pub(super) fn omit_write(&mut self, context: &QueryContext, body: &Bytes) {
+        _ = catch(|| self.service.omit(body, context));
+    }
+
+    pub(super) fn record_busy_time(&mut self, duration: std::time::Duration) {
+        self.service.record_busy_time(duration);
     }
 
     pub(super) fn next_expiry(&mut self) -> Instant {
@@ -234,7 +321,7 @@ impl Replicated {
         }
     }
 
-    fn has_logged_settings(&self) -> bool {
+    pub(super) fn has_logged_settings(&self) -> bool {
         self.settings.service_version() > 0
     }
 
@@ -256,6 +343,7 @@ impl Replicated {
         }
         if part.is_last {
             self.applied += 1;
+            self.containment.begin_entry();
         }
         self.is_in_bundle = !part.is_last;
     }
@@ -278,20 +366,33 @@ impl Replicated {
         &mut self,
         entry_context: EntryContext,
         count_max: u16,
-        skip: Skip,
         is_cold: impl Fn() -> bool,
         counters: &mut ApplierCounters,
     ) -> Result<bool, Panic> {
-        let now = entry_context.time;
+        let EntryContext {
+            time: now,
+            verdict: skip,
+            contains_panics,
+            ..
+        } = entry_context;
         let mut has_prefetched = false;
         for position in 0..count_max {
-            if entry_context.is_skipped || skip.contains(Skip::timer(position)) {
+            if entry_context.skips_callbacks()
+                || (!contains_panics && skip.contains(Skip::timer(position)))
+            {
                 // After several skips of one tick, it's unclear which timer is to blame. None is
                 // dropped then, and a faulty one panics again in the next tick.
                 if skip == Skip::timer(position) {
                     self.drop_due_timer(entry_context);
                 }
                 return Ok(false);
+            }
+            if self.containment.defers_callbacks(true) {
+                break;
+            }
+            if let Some(retry) = self.retries.first_due(now) {
+                self.retry_session_callback(entry_context, retry, counters)?;
+                continue;
             }
 
             // It may take a timer's own read to show that the tables are cold. Asking before every
@@ -302,20 +403,30 @@ impl Replicated {
                 self.prefetch_timers(now, 2 * usize::from(count_max), counters);
             }
 
-            let Some(id) = self.effects.timers.take_due(now) else {
+            let Some(timer) = self.effects.timers.first_due(now) else {
                 return Ok(false);
             };
+            let id = timer.id();
+            self.effects.timers.cancel(id);
 
             counters.timers_fired += 1;
-            self.run_callback(entry_context, Cause::Timer(position), |service, context| {
+            let cause = (Cause::Timer(position), true);
+            let fate = self.run_callback(entry_context, cause, counters, |service, context| {
                 service.timer(id, context)
             })?;
+            if fate == Fate::Fail {
+                let timers = &mut self.effects.timers;
+                match self.service.partitions() {
+                    Some(partitions) => partitions.postpone_timer(id, now, timers),
+                    None => timers.postpone(timer, now),
+                }
+            }
         }
 
         if mutated!(TimerSkipped) {
             self.drop_due_timer(entry_context);
         }
-        Ok(self.effects.timers.next().is_some_and(|due| due <= now))
+        Ok(self.next_timer() <= now)
     }
 
     #[cold]
@@ -353,9 +464,9 @@ impl Replicated {
         while let Some((client, reason)) = self.sessions.take_ended() {
             self.unacknowledged.remove_session(client);
             counters.sessions_ended += 1;
-            self.run_callback(entry_context, Cause::SessionEnd, |service, context| {
-                service.session_closed(ClientId(client), reason, context)
-            })?;
+            // The service needn't hear of the start of a session that is over.
+            self.retries.cancel(client);
+            self.run_session_callback(entry_context, (client, Some(reason)), true, counters)?;
         }
         Ok(())
     }
@@ -381,15 +492,64 @@ impl Replicated {
         &mut self,
         entry_context: EntryContext,
         client: u64,
+        counters: &mut ApplierCounters,
     ) -> Result<(), Panic> {
         // The service never sees an anonymous session, and sees an incompatible one only once an
         // upgrade makes it compatible.
         if self.sessions.is_hidden(client) {
             return Ok(());
         }
-        self.run_callback(entry_context, Cause::SessionStart, |service, context| {
-            service.session_opened(ClientId(client), context)
-        })
+        // An entry that opens a session has no operation, so its callback takes the entry's own
+        // token. Later requests therefore know their tokens without waiting for it.
+        self.run_session_callback(entry_context, (client, None), false, counters)
+            .map(drop)
+    }
+
+    /// Tells the service of a session's start or `end`, or arranges for a later tick to do so.
+    fn run_session_callback(
+        &mut self,
+        entry_context: EntryContext,
+        (client, end): (u64, Option<SessionEnd>),
+        takes_token: bool,
+        counters: &mut ApplierCounters,
+    ) -> Result<Fate, Panic> {
+        let cause = end.map_or(Cause::SessionStart, |_| Cause::SessionEnd);
+        let callback = |service: &mut dyn Machine, context: &mut Context<'_>| match end {
+            Some(reason) => service.session_closed(ClientId(client), reason, context),
+            None => service.session_opened(ClientId(client), context),
+        };
+        let fate = self.run_callback(entry_context, (cause, takes_token), counters, callback)?;
+        if fate == Fate::Run {
+            return Ok(fate);
+        }
+
+        let now = entry_context.time;
+        let kind = SESSION_CALLBACKS.iter().position(|it| *it == end);
+        let kind = kind.expect("all reasons are listed") as u64;
+        if self.retries.set_with_mask(client, now, kind).is_err() {
+            counters.callbacks_dropped += 1;
+        } else if fate == Fate::Fail {
+            self.retries.postpone(self.retries.save(client), now);
+        }
+        Ok(fate)
+    }
+
+    #[cold]
+    fn retry_session_callback(
+        &mut self,
+        entry_context: EntryContext,
+        retry: SavedTimer,
+        counters: &mut ApplierCounters,
+    ) -> Result<(), Panic> {
+        let end = SESSION_CALLBACKS[retry.mask() as usize % SESSION_CALLBACKS.len()];
+        self.retries.cancel(retry.id());
+        if self.run_session_callback(entry_context, (retry.id(), end), true, counters)?
+            == Fate::Fail
+        {
+            // The delay grows with the time since the first failure.
+            self.retries.postpone(retry, entry_context.time);
+        }
+        Ok(())
     }
 
     /// After an upgrade, announces the sessions that have become compatible for the first time.
@@ -397,6 +557,7 @@ impl Replicated {
         &mut self,
         entry_context: EntryContext,
         previous: &Descriptor,
+        counters: &mut ApplierCounters,
     ) -> Result<(), Panic> {
         if *previous == *self.settings.service {
             return Ok(());
@@ -406,7 +567,7 @@ impl Replicated {
             .sessions
             .change_version(previous, &self.settings.service);
         for client in newly_compatible {
-            self.notify_session_opened(entry_context, client)?;
+            self.notify_session_opened(entry_context, client, counters)?;
             // One settings entry can announce many sessions, so unlike the callback of an entry
             // that opens one, they can't all use the entry's token.
             self.numbering.consume_token();
@@ -414,27 +575,61 @@ impl Replicated {
         Ok(())
     }
 
-    /// Runs a timer or session callback, unless the entry's callbacks are skipped.
+    /// Runs a timer or session callback, and returns [`Fate::Run`] unless it must be tried again.
     fn run_callback(
         &mut self,
         entry_context: EntryContext,
-        cause: Cause,
+        (cause, takes_token): (Cause, bool),
+        counters: &mut ApplierCounters,
         callback: impl FnOnce(&mut dyn Machine, &mut Context<'_>),
-    ) -> Result<(), Panic> {
-        if entry_context.is_skipped {
-            return Ok(());
+    ) -> Result<Fate, Panic> {
+        let EntryContext {
+            index,
+            verdict,
+            contains_panics,
+            is_tick,
+            ..
+        } = entry_context;
+        if entry_context.skips_callbacks() {
+            return Ok(Fate::Run);
+        }
+        let (call, fate) = if contains_panics {
+            self.containment
+                .next_callback(index, verdict, is_tick, || Panic::given_up(cause))
+        } else {
+            (CallId::callback(index, 0), Fate::Run)
+        };
+        if fate == Fate::Defer {
+            return Ok(fate);
         }
 
         let query_context = self.context(self.last_number() + 1, entry_context.time, Caller::NONE);
-        // An entry that opens a session has no operation, so its callback takes the entry's own
-        // token. Later requests therefore know their tokens without waiting for it.
-        if cause != Cause::SessionStart {
+        if takes_token {
             self.numbering.consume_token();
         }
 
-        let mut context = Context::new(query_context, &mut self.effects);
-        catch(|| callback(&mut *self.service, &mut context))
-            .map_err(|message| Panic { cause, message })
+        if fate == Fate::Run {
+            let running = if contains_panics {
+                Running::Write(call)
+            } else {
+                Running::Unlimited(index)
+            };
+            let shown = self.beacon.as_deref().map(|it| (it, running, cause.name()));
+            let mut context = Context::new(query_context, &mut self.effects);
+            let run = || catch(|| callback(&mut *self.service, &mut context));
+            let Err(message) = show(shown, run) else {
+                return Ok(fate);
+            };
+
+            let panic = Panic::caught(cause, message);
+            if !contains_panics || panic.is_local() {
+                return Err(panic);
+            }
+            self.containment.fail_callback(call);
+            self.contain(0, panic)?;
+        }
+        counters.callbacks_failed += 1;
+        Ok(Fate::Fail)
     }
 
     /// Applies a keep-alive, acknowledgement or close.
@@ -506,11 +701,13 @@ impl Replicated {
     ///
     /// Closes sessions that exceed the new limits or use a revoked key.
     pub(super) fn change_settings(&mut self, settings: Settings) -> Result<(), Panic> {
-        self.change_version(&settings.service)
-            .map_err(|message| Panic {
-                cause: Cause::Upgrade,
-                message,
-            })?;
+        let beacon = self.beacon.clone();
+        let running = Running::Unlimited(self.applied + 1);
+        let shown = beacon
+            .as_deref()
+            .map(|it| (it, running, Cause::Upgrade.name()));
+        show(shown, || self.change_version(&settings.service))
+            .map_err(|message| Panic::caught(Cause::Upgrade, message))?;
 
         // Hash the initial state when the first version is activated, because only then do all
         // builds encode it alike. Untyped services are exempt, since they may serialize equal
@@ -649,10 +846,7 @@ impl Replicated {
             let mut context = Context::new(context, &mut self.effects);
             self.service.apply(body, &mut context, reply)
         })
-        .map_err(|message| Panic {
-            cause: Cause::Write,
-            message,
-        })
+        .map_err(|message| Panic::caught(Cause::Write, message))
     }
 
     /// Writes the reply stored under the request's idempotency key, and returns whether there was
@@ -840,7 +1034,7 @@ impl Replicated {
 
     fn hash_without_service(&self) -> u64 {
         let pending = mix(&[
-            self.effects.timers.timer_hash(),
+            (self.effects.timers.timer_hash()).wrapping_sub(self.retries.timer_hash()),
             self.unacknowledged.hash(),
             self.clock.zero.as_nanos(),
             self.clock.floor.as_nanos(),
@@ -864,6 +1058,7 @@ impl Replicated {
             sessions: self.sessions.clone(),
             clock: self.clock,
             timers: self.effects.timers.clone(),
+            retries: self.retries.clone(),
             unacknowledged: self.unacknowledged.clone(),
             replies_hash: self.replies_hash,
         };
@@ -930,6 +1125,7 @@ impl Replicated {
             sessions,
             clock,
             timers,
+            retries,
             unacknowledged,
             replies_hash,
         } = sections;
@@ -942,6 +1138,8 @@ impl Replicated {
         self.unacknowledged = unacknowledged;
         self.replies_hash = replies_hash;
         self.effects.timers = timers;
+        self.retries = retries;
+        self.containment.finish();
         self.effects.messages.clear();
         self.set_settings(settings);
     }
@@ -949,6 +1147,7 @@ impl Replicated {
     pub(super) fn check(&self) -> Result<(), String> {
         self.sessions.check()?;
         self.effects.timers.check()?;
+        self.retries.check()?;
         self.unacknowledged.check()?;
 
         invariant!(
@@ -1024,14 +1223,18 @@ mod tests {
         let entry_context = EntryContext {
             index: 1,
             time: state.begin_entry(1, Instant::ZERO),
-            is_skipped: false,
+            verdict: Skip::default(),
+            contains_panics: false,
+            is_tick: false,
         };
         let entry = Entry {
             kind: EntryKind::SessionOpen,
             ..Entry::term_start()
         };
         state.open_session(1, &entry, Compatibility::default());
-        state.notify_session_opened(entry_context, 1).unwrap();
+        state
+            .notify_session_opened(entry_context, 1, &mut ApplierCounters::default())
+            .unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
 
         state.queue_events(1, &mut ApplierCounters::default(), None);
@@ -1183,16 +1386,12 @@ mod tests {
             let entry_context = EntryContext {
                 index: 2,
                 time: state.begin_entry(2, DUE),
-                is_skipped: skip.contains(Skip::CALLBACKS),
+                verdict: skip,
+                contains_panics: false,
+                is_tick: true,
             };
             let cause = state
-                .fire_timers(
-                    entry_context,
-                    16,
-                    skip,
-                    || false,
-                    &mut ApplierCounters::default(),
-                )
+                .fire_timers(entry_context, 16, || false, &mut ApplierCounters::default())
                 .err()
                 .map(|panic| panic.cause);
             assert_eq!((cause, state.timers().len()), (expected, left), "{skip:?}");
@@ -1235,11 +1434,13 @@ mod tests {
             let entry_context = EntryContext {
                 index: 1,
                 time: state.begin_entry(1, Instant::from_nanos(due)),
-                is_skipped: false,
+                verdict: Skip::default(),
+                contains_panics: false,
+                is_tick: false,
             };
             let is_cold = || CALLS.with_borrow(Vec::len) >= cold_from;
             let counters = &mut ApplierCounters::default();
-            let fired = state.fire_timers(entry_context, 3, Skip::default(), is_cold, counters);
+            let fired = state.fire_timers(entry_context, 3, is_cold, counters);
             assert!(fired.is_ok());
             let has_panicked = CALLS.with_borrow(|calls| calls.contains(&('p', 3)));
             assert_eq!(counters.prefetches_panicked, u64::from(has_panicked));
@@ -1278,7 +1479,9 @@ mod tests {
         let entry_context = EntryContext {
             index: 2,
             time: Instant::ZERO,
-            is_skipped: false,
+            verdict: Skip::default(),
+            contains_panics: false,
+            is_tick: false,
         };
         state
             .close_sessions(entry_context, &mut ApplierCounters::default())

@@ -12,6 +12,7 @@ use std::fmt;
 use bytes::Bytes;
 use r2p2::Instant;
 
+use super::beacon::{Running, Signal, show};
 use super::calls::Calls;
 use super::reader::{Finished, ReadResult, Reader};
 use super::reply_writer::{HeaderFields, ReplyWriter};
@@ -46,6 +47,7 @@ pub struct SlowRead {
     header: HeaderFields,
     reply: Reply,
     panic: Option<String>,
+    signal: Option<Signal>,
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
 }
@@ -67,7 +69,9 @@ impl SlowRead {
         }
 
         let query = || catch(|| view(reader.body(), &self.context, &mut self.reply)).err();
-        (self.panic, self.expiry) = time_use::observe(query);
+        (self.panic, self.expiry) = show(self.signal.as_ref().map(Signal::borrow), || {
+            time_use::observe(query)
+        });
     }
 
     /// Whether the read was dropped, and so gets no reply.
@@ -177,6 +181,7 @@ impl SlowReads {
     pub(super) fn add(
         &mut self,
         (offer, reader): (ViewOffer, Reader),
+        calls: &Calls,
         (index, context): (LogIndex, &QueryContext),
         header: HeaderFields,
         counters: &mut ApplierCounters,
@@ -211,6 +216,7 @@ impl SlowReads {
             number,
             shared: self.shared.clone(),
             view,
+            signal: (reader.as_ref()).and_then(|it| calls.signal(it.body(), || Running::Read)),
             reader,
             index,
             context: *context,

@@ -245,6 +245,8 @@ pub enum Work {
     /// Skip these parts of the next entry, to get past a service panic. Skipped operations get an
     /// error reply.
     Skip(LogIndex, Skip),
+    /// Continue after the calls of this entry that failed and were rolled back, with their verdict.
+    Resume(LogIndex, Skip),
     /// Return to the initial state after a service panic. A snapshot or the whole log follows.
     Reset,
     /// Answer a retransmitted write from the reply cache.

@@ -42,11 +42,15 @@ impl<T> ConfigHistory<T> {
     }
 
     pub(crate) fn at(&self, index: LogIndex) -> &T {
-        self.changes
-            .iter()
-            .rev()
-            .find(|change| change.index <= index)
-            .map_or(&self.base, |change| &change.value)
+        let count = match self.changes.back() {
+            Some(last) if last.index > index => {
+                self.changes.partition_point(|it| it.index <= index)
+            }
+            _ => self.changes.len(),
+        };
+        count
+            .checked_sub(1)
+            .map_or(&self.base, |last| &self.changes[last].value)
     }
 
     /// Yields the value at `index` and all later ones, each with the index that set it, or

@@ -21,10 +21,12 @@ pub(crate) mod read_cache;
 pub(crate) mod request_index;
 mod revocation;
 pub mod settings;
+mod skip;
 pub mod tick_entry;
 pub mod used_keys;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -37,7 +39,7 @@ use crate::log::config_history::ConfigHistory;
 use crate::log::entry::{ENTRY_LEN, Entry, EntryKind};
 use crate::log::read_cache::ReadCache;
 use crate::log::request_index::RequestIndex;
-use crate::log::settings::Settings;
+use crate::log::settings::{Settings, Skip};
 use crate::log::used_keys::UsedKeys;
 use crate::membership::Membership;
 use crate::service::Descriptor;
@@ -114,6 +116,10 @@ pub struct Log {
     request_index: RequestIndex,
     memberships: ConfigHistory<Membership>,
     settings: ConfigHistory<Settings>,
+    /// The skips in all those settings, by their entry and the entry that decided them.
+    skips: BTreeMap<(LogIndex, LogIndex), Skip>,
+    /// Skips up to this entry may be missing, because they were decided before the log starts.
+    skips_unknown_up_to: LogIndex,
     used_keys: UsedKeys,
     initial_hard_state: HardState,
     initial_commit: LogIndex,
@@ -140,6 +146,8 @@ impl Log {
             request_index: RequestIndex::default(),
             memberships: ConfigHistory::new(base_index, base),
             settings: ConfigHistory::new(base_index, Settings::default()),
+            skips: BTreeMap::new(),
+            skips_unknown_up_to: 0,
             used_keys: UsedKeys::default(),
             initial_hard_state: HardState::default(),
             initial_commit: base_index,
@@ -155,6 +163,8 @@ impl Log {
     /// Sets the settings in effect at the start of the log.
     pub fn with_settings(self, base: Settings) -> Self {
         Self {
+            skips: BTreeMap::from_iter(base.skipped.iter().map(|(at, skip)| ((*at, 0), *skip))),
+            skips_unknown_up_to: base.unlisted_skip,
             settings: ConfigHistory::new(self.last(), base),
             ..self
         }
@@ -229,6 +239,43 @@ impl Log {
     /// The settings at `index`, or the oldest known.
     pub fn settings_at(&self, index: LogIndex) -> &Settings {
         self.settings.at(index)
+    }
+
+    /// What is skipped of the entry at `index`, as decided by the entries up to `known`.
+    #[inline]
+    pub fn skip_at(&self, index: LogIndex, known: LogIndex) -> Skip {
+        if self.skips.is_empty() {
+            return Skip::default();
+        }
+        let mut decisions = self.skips.range((index, 0)..=(index, known));
+        decisions
+            .next_back()
+            .map_or(Skip::default(), |(_, skip)| *skip)
+    }
+
+    /// Yields what is skipped of the `entries`, as decided by the entries up to `known`. A later
+    /// item for the same entry replaces an earlier one.
+    pub fn skips(
+        &self,
+        entries: RangeInclusive<LogIndex>,
+        known: LogIndex,
+    ) -> impl Iterator<Item = (LogIndex, Skip)> {
+        let from_first = self.skips.range((*entries.start(), 0)..);
+        from_first
+            .take_while(move |((index, _), _)| index <= entries.end())
+            .filter(move |((_, decided_at), _)| *decided_at <= known)
+            .map(|((index, _), skip)| (*index, *skip))
+    }
+
+    /// The first entry from which on we know all skips.
+    pub fn oldest_with_skips(&self) -> LogIndex {
+        self.oldest().max(self.skips_unknown_up_to + 1)
+    }
+
+    /// Yields the builds that may have answered the entry at `index` or a later one.
+    pub fn builds_since(&self, index: LogIndex) -> impl Iterator<Item = u64> {
+        let settings = self.settings.iter_from(index, 0);
+        settings.flat_map(|(_, settings)| settings.builds.iter().copied())
     }
 
     /// Index of the latest settings entry, or `oldest() - 1` if the log contains none.
@@ -430,13 +477,28 @@ impl Log {
         if record.entry.kind == EntryKind::Settings {
             let settings =
                 Settings::parse(&record.body).expect("settings entries are validated on arrival");
-            self.settings.push(index, settings);
+            self.push_settings(index, settings);
         }
 
         self.offsets.push_back(self.appended_bytes);
         self.appended_bytes += record.bytes() as u64;
         self.records.push_back(record);
         self.len_peak = self.len_peak.max(self.records.len());
+    }
+
+    #[cold]
+    fn push_settings(&mut self, index: LogIndex, mut settings: Settings) {
+        let previous = self.settings.latest();
+        for (&entry, &skip) in &settings.skipped {
+            if previous.skip_at(entry) != skip {
+                self.skips.insert((entry, index), skip);
+            }
+        }
+        // Each verdict repeats the settings, and the log may hold thousands of them.
+        if settings.service == previous.service {
+            settings.service = Arc::clone(&previous.service);
+        }
+        self.settings.push(index, settings);
     }
 
     /// Removes the entries at and after `from`, and returns them newest first.
@@ -454,6 +516,9 @@ impl Log {
             };
             self.memberships.roll_back(index);
             self.settings.roll_back(index);
+            if record.entry.kind == EntryKind::Settings {
+                self.skips.retain(|(_, decided_at), _| *decided_at < index);
+            }
             self.offsets.pop_back();
             self.appended_bytes -= record.bytes() as u64;
             removed.push(record);
@@ -546,6 +611,11 @@ impl Log {
         self.wal_terms.compact((index, term));
         self.memberships.compact(index);
         self.settings.compact(index);
+        while let Some(oldest) = self.skips.first_entry()
+            && oldest.key().0 <= index
+        {
+            oldest.remove();
+        }
     }
 }
 

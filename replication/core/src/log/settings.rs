@@ -7,19 +7,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use r2p2::wire::{BUNDLE_MAX, ClientKey, KeyEpochs, SessionTerms};
+use r2p2::wire::{ClientKey, KeyEpochs, SessionTerms};
 
 use crate::Format;
 use crate::id::{ClusterId, LogIndex};
 use crate::log::key_budget::KeyBudget;
 use crate::log::quota::Quota;
 pub use crate::log::revocation::Revocation;
-use crate::log::tick_entry::TickEntry;
+pub use crate::log::skip::Skip;
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
 pub use crate::storage::MESSAGE_LEN_MAX;
 
-/// Maximum number of entries that operators can skip.
+/// Maximum number of entries that operators can skip in format 1.
 pub const SKIPPED_MAX: usize = 1024;
+
+/// How many verdicts the settings list in format 2. Earlier ones remain in earlier entries.
+const RECENT_VERDICTS: usize = 16;
+
+/// Maximum number of builds that the settings name.
+pub const BUILDS_MAX: usize = 64;
 
 /// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
@@ -79,8 +85,13 @@ pub struct Settings {
     pub request_max: usize,
     /// Base seed for the service's random numbers, combined with each operation's serial number.
     pub seed: u64,
-    /// The parts of entries that all nodes skip, by log index.
+    /// The parts of entries that all nodes skip, by log index. [`Log::skip_at`](super::Log::skip_at)
+    /// also knows those that are no longer listed.
     pub skipped: BTreeMap<LogIndex, Skip>,
+    /// The last entry that has been removed from `skipped`, or 0.
+    pub unlisted_skip: LogIndex,
+    /// The sorted ids of the builds that may answer clients. Empty in format 1.
+    pub builds: Vec<u64>,
     /// Revoked client keys, ordered by number.
     pub revoked: Vec<Revocation>,
     /// The revocations in a backup from when key numbers had 32 bits. No such key works anymore,
@@ -92,64 +103,6 @@ pub struct Settings {
     pub quota: Quota,
     /// The space for idempotency keys. Always the default in format 1.
     pub keys: KeyBudget,
-}
-
-/// The parts of an entry that an operator has excluded from execution: single operations, a timer,
-/// or the entry's callbacks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Skip(u64);
-
-impl Skip {
-    /// The session callbacks that the entry triggers. A tick also leaves its timers to the next.
-    pub const CALLBACKS: Self = Self(1);
-    /// The callbacks and the first operation: the whole entry, unless it is a bundle.
-    pub const FIRST: Self = Self(0b11);
-
-    const TIMER_BITS: u32 = TickEntry::TIMERS_MAX.ilog2();
-    const TIMER_SHIFT: u32 = u64::BITS - 2 * Self::TIMER_BITS;
-
-    /// Bit 0 stands for the callbacks, and bit `n + 1` for operation `n`. The highest 20 bits
-    /// identify a [timer](Self::timer).
-    pub const fn to_bits(self) -> u64 {
-        self.0
-    }
-
-    /// Creates a set from [bits](Self::to_bits).
-    pub const fn from_bits(bits: u64) -> Self {
-        Self(bits)
-    }
-
-    /// The operation at `position` in a bundle.
-    pub const fn operation(position: u8) -> Self {
-        Self(2 << (position % BUNDLE_MAX))
-    }
-
-    /// The timer that a tick fires after `position` others. The tick drops it and fires no more, so
-    /// one position per entry is enough.
-    pub const fn timer(position: u16) -> Self {
-        let mask = (1 << Self::TIMER_BITS) - 1;
-        // The complement keeps one position from containing another.
-        let position = position as u64 & mask;
-        Self(((position << Self::TIMER_BITS) | (position ^ mask)) << Self::TIMER_SHIFT)
-    }
-
-    /// Whether anything is skipped at `position`. Callbacks and timers count as position 0.
-    pub const fn affects(self, position: u8) -> bool {
-        let has_timer = self.0 >> Self::TIMER_SHIFT != 0;
-        self.contains(Self::operation(position))
-            || (position == 0 && (has_timer || self.contains(Self::CALLBACKS)))
-    }
-
-    /// Whether `self` is a superset of `other`.
-    pub const fn contains(self, other: Self) -> bool {
-        self.0 & other.0 == other.0
-    }
-
-    /// The union of `self` and `other`.
-    #[must_use]
-    pub const fn union(self, other: Self) -> Self {
-        Self(self.0 | other.0)
-    }
 }
 
 impl Default for Settings {
@@ -164,6 +117,8 @@ impl Default for Settings {
             request_max: 64 << 10,
             seed: 0,
             skipped: BTreeMap::new(),
+            unlisted_skip: 0,
+            builds: Vec::new(),
             revoked: Vec::new(),
             obsolete_revoked: Vec::new(),
             timeline: Timeline::default(),
@@ -237,7 +192,7 @@ impl Settings {
             .any(|skip| ![Skip::FIRST, Skip::CALLBACKS].contains(skip));
         let mut skipped_parts = Vec::new();
         if needs_masks {
-            skipped_parts.extend(self.skipped.values().map(|skip| skip.0));
+            skipped_parts.extend(self.skipped.values().map(|skip| skip.to_bits()));
         }
 
         let message = SettingsMessage {
@@ -255,6 +210,8 @@ impl Settings {
             skipped: self.skipped.keys().copied().collect(),
             spared: callbacks_only,
             skipped_parts,
+            unlisted_skip: self.unlisted_skip,
+            builds: self.builds.clone(),
             revoked: self.revoked.clone(),
             obsolete_revoked: self.obsolete_revoked.clone(),
             first_index,
@@ -295,7 +252,7 @@ impl Settings {
         };
         let skipped = message.skipped.iter().enumerate().map(|(position, index)| {
             let skip = match message.skipped_parts.get(position) {
-                Some(bits) => Skip(*bits),
+                Some(bits) => Skip::from_bits(*bits),
                 None if message.spared.contains(index) => Skip::CALLBACKS,
                 None => Skip::FIRST,
             };
@@ -317,6 +274,8 @@ impl Settings {
             request_max: valid_len(message.request_max)?,
             seed: message.seed,
             skipped: skipped.collect(),
+            unlisted_skip: message.unlisted_skip,
+            builds: message.builds,
             revoked: message.revoked,
             obsolete_revoked: message.obsolete_revoked,
             quota: Quota {
@@ -340,6 +299,7 @@ impl Settings {
             && (1..=SEQ_WINDOW_MAX).contains(&settings.sessions.seq_window)
             && settings.revoked.len() + settings.obsolete_revoked.len() <= REVOKED_MAX
             && settings.revoked.is_sorted_by(|a, b| a.key() < b.key())
+            && settings.builds.len() <= BUILDS_MAX
             && message.skipped.is_sorted_by(|a, b| a < b);
         if is_valid { Some(settings) } else { None }
     }
@@ -396,6 +356,26 @@ impl Settings {
             return None;
         }
         Some(next)
+    }
+
+    /// Returns a copy in which `calls` is the verdict on the entry at `index`. For format 2.
+    #[must_use]
+    pub fn with_verdict(&self, index: LogIndex, calls: Skip) -> Self {
+        let mut next = self.clone();
+        next.skipped.remove(&index);
+        while next.skipped.len() >= RECENT_VERDICTS
+            && let Some((oldest, _)) = next.skipped.pop_first()
+        {
+            next.unlisted_skip = next.unlisted_skip.max(oldest);
+        }
+        next.skipped.insert(index, calls);
+        next
+    }
+
+    /// Whether a node with this build may answer clients.
+    #[inline]
+    pub fn names_build(&self, build: u64) -> bool {
+        self.builds.is_empty() || self.builds.contains(&build)
     }
 
     /// Returns a copy in which the client key `key` is revoked in exactly these `epochs`, so
@@ -633,15 +613,21 @@ struct SettingsMessage {
     explicit_quota: Option<u64>,
     #[prost(uint64, optional, tag = "41")]
     derived_quota: Option<u64>,
-    /// Since format 2, like the next field.
+    /// Since format 2, like the following fields.
     #[prost(uint64, tag = "42")]
     explicit_key_budget: u64,
     #[prost(uint64, tag = "43")]
     derived_key_budget: u64,
+    #[prost(uint64, tag = "44")]
+    unlisted_skip: u64,
+    #[prost(fixed64, repeated, tag = "45")]
+    builds: Vec<u64>,
 }
 
 #[cfg(test)]
 mod tests {
+    use r2p2::wire::BUNDLE_MAX;
+
     use proptest::prelude::*;
 
     use super::*;

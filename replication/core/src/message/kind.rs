@@ -29,6 +29,8 @@ pub(super) const READ_ROUND: u8 = 36;
 pub(super) const READ_ACK: u8 = 37;
 pub(super) const DEAF: u8 = 40;
 pub(super) const SLOW_SERVICE: u8 = 41;
+pub(super) const EXECUTION_REPORT: u8 = 42;
+pub(super) const STANDS: u8 = 44;
 
 /// Whether a node may send this kind of message before it has a term.
 pub(super) fn allows_term_zero(kind: u8) -> bool {

@@ -5,6 +5,7 @@
 
 mod append;
 mod bodies;
+mod execution;
 mod kind;
 mod located;
 pub mod pending_appends;
@@ -20,6 +21,7 @@ use r2p2::wire::Packet;
 
 pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Fetch, FetchItem, ForwardIds, ITEMS_MAX, PIECE_LEN, Piece};
+pub use execution::{Execution, ExecutionReport, FailedCalls};
 pub use hovercraft_multicast::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope,
     MemberProgress, MessageError, NUMBER_MAX, Reject, VERSION,
@@ -92,6 +94,10 @@ pub enum Message {
     Behind(Behind),
     /// Hash of the sender's replicated state.
     StateHash(StateHash),
+    /// The sender's build, and any calls that have failed on it.
+    ExecutionReport(ExecutionReport),
+    /// Another member has executed this entry, so the receiver must fetch its state.
+    Stands(LogIndex),
     /// Request for snapshot chunks.
     SnapshotFetch(SnapshotFetch),
     /// A snapshot chunk.
@@ -244,6 +250,8 @@ impl Message {
             Self::Probe(_) => "probe",
             Self::Probed(_) => "probed",
             Self::Deaf(_) => "deaf",
+            Self::ExecutionReport(_) => "execution_report",
+            Self::Stands(_) => "stands",
             Self::SlowService => "slow_service",
             Self::Behind(_) => "behind",
             Self::StateHash(_) => "state_hash",
@@ -309,6 +317,8 @@ impl Message {
                 to.bytes(&vec![0; usize::from(*padding)]);
             }
             Self::Deaf(count) => to.u8(*count),
+            Self::ExecutionReport(report) => report.emit(&mut to),
+            Self::Stands(index) => to.u64(*index),
             Self::SlowService => {}
             Self::Probed(padding) => to.u16(*padding),
             Self::Behind(behind) => to.u64(behind.min),
@@ -385,6 +395,8 @@ impl Message {
             kind::LOCATED => Self::Located(Located::parse(&mut from)?),
             kind::PROBE => Self::Probe(from.padding()?),
             kind::DEAF => Self::Deaf(from.u8()?),
+            kind::EXECUTION_REPORT => Self::ExecutionReport(ExecutionReport::parse(&mut from)?),
+            kind::STANDS => Self::Stands(from.term_or_index()?),
             kind::SLOW_SERVICE => Self::SlowService,
             kind::PROBED => Self::Probed(from.u16()?),
             kind::BEHIND => Self::Behind(Behind {
@@ -434,6 +446,8 @@ impl Message {
             Self::Probe(_) => kind::PROBE,
             Self::Probed(_) => kind::PROBED,
             Self::Deaf(_) => kind::DEAF,
+            Self::ExecutionReport(_) => kind::EXECUTION_REPORT,
+            Self::Stands(_) => kind::STANDS,
             Self::SlowService => kind::SLOW_SERVICE,
             Self::Behind(_) => kind::BEHIND,
             Self::StateHash(_) => kind::STATE_HASH,

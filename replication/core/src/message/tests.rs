@@ -474,6 +474,24 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
         any::<u8>().prop_map(Message::Deaf),
+        any::<u32>().prop_map(|index| Message::Stands(index.into())),
+        any::<(u8, u32, [u64; 4], [bool; 3])>().prop_map(|(kind, index, numbers, flags)| {
+            let execution = match kind % 3 {
+                0 => Execution::Running,
+                1 => Execution::Diverged,
+                _ => Execution::Halted(FailedCalls {
+                    index: index.into(),
+                    calls: crate::Skip::from_bits(numbers[0]),
+                    verdict: crate::Skip::from_bits(numbers[1]),
+                    location: numbers[2],
+                    is_given_up: flags[0],
+                    was_stored: flags[1],
+                    may_have_finished: flags[2],
+                }),
+            };
+            let build = numbers[3];
+            Message::ExecutionReport(ExecutionReport { build, execution })
+        }),
         Just(Message::SlowService),
         (
             prop::option::of(1..NUMBER_MAX),

@@ -682,14 +682,16 @@ impl Node {
         }
     }
 
-    /// Records that the service has panicked on an entry (`Some`) or has since been restored
-    /// (`None`).
+    /// Records that the service has panicked on an entry (`Some`) or has since resumed (`None`).
     ///
     /// A halted node keeps voting and storing entries. The service panics on every replica, so if
     /// the nodes stopped, no leader could commit the decision to skip the entry
     /// (docs/internals/protocol/divergence.md#panics).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         let parts = &mut self.parts;
+        if halt != parts.execution.halt() {
+            handlers::verdicts::throttle_culprit(parts);
+        }
         let has_changed = parts.execution.handle_halted(halt, &mut parts.out);
         if !has_changed {
             return;
@@ -698,6 +700,9 @@ impl Node {
         parts.leave_fast_path();
         if let Some(leader) = &mut parts.leader {
             leader.set_halted(halt.is_some());
+        }
+        if halt.is_some() {
+            handlers::verdicts::report(parts);
         }
     }
 

@@ -668,7 +668,8 @@ impl<'a, E> Context<'a, E> {
         state: &mut S,
         write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let needs_image = self.format() > Format::FIRST && !self.effects.scratch.attempt.plan.defers;
+        let needs_image =
+            self.format() > Format::FIRST && !self.effects.scratch.attempt.plan.defers;
         let image = needs_image.then(|| Image::of(state));
 
         let result = self.run_undoably(state, write);

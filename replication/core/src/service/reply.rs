@@ -1,4 +1,4 @@
-use crate::reasons::QUERY_PANICKED;
+use crate::reasons::{QUERY_PANICKED, WRITE_PRESUMED_FAILED};
 
 /// A size-limited buffer into which a state machine writes its reply.
 ///
@@ -81,6 +81,10 @@ impl Reply {
     pub(crate) fn fail_read_with_panic(&mut self) {
         let text = format!("{QUERY_PANICKED}the node's log has the details");
         self.replace(Kind::Error, &text);
+    }
+
+    pub(crate) fn fail_as_presumed(&mut self) {
+        self.replace(Kind::Error, WRITE_PRESUMED_FAILED);
     }
 
     pub(super) fn mark_rebuilt(&mut self) {

@@ -201,7 +201,10 @@ impl Timers {
     }
 
     /// Adds the next item of [`stored`](Self::stored).
-    pub(crate) fn load(&mut self, (at, id, mask): (Instant, u64, u64)) -> Result<(), TooManyTimers> {
+    pub(crate) fn load(
+        &mut self,
+        (at, id, mask): (Instant, u64, u64),
+    ) -> Result<(), TooManyTimers> {
         let Some(since) = self.get(id) else {
             return self.set_with_mask(id, at, mask);
         };
@@ -288,9 +291,7 @@ impl Timers {
             "each timer is listed by its time and by its id"
         );
 
-        let hashes = self
-            .stored()
-            .map(|(at, id, mask)| hash(id, at, mask));
+        let hashes = self.stored().map(|(at, id, mask)| hash(id, at, mask));
         invariant!(
             hashes.fold(0, u64::wrapping_add) == self.pending().hash_sum,
             "the hash of the timers is that of their contents"

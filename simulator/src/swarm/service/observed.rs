@@ -239,6 +239,18 @@ impl Machine for Observed {
         is_repeated
     }
 
+    fn has_rolled_back(&self) -> bool {
+        self.machine.has_rolled_back()
+    }
+
+    fn omit(&mut self, request: &Bytes, context: &QueryContext) {
+        self.machine.omit(request, context);
+    }
+
+    fn record_busy_time(&mut self, duration: std::time::Duration) {
+        self.machine.record_busy_time(duration);
+    }
+
     fn key_usage(&self) -> KeyUsage {
         self.machine.key_usage()
     }

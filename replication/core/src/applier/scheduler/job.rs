@@ -4,6 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Instant;
 
+use crate::applier::beacon::{Signal, show};
 use crate::applier::calls::Calls;
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::reader::{Finished, ReadResult, Reader};
@@ -29,7 +30,7 @@ pub struct Job {
     reply: Reply,
     /// A write's events, and the next timer of its first partition.
     effects: Effects,
-    panic: Option<String>,
+    panic: Option<Panic>,
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
     table_growth: u64,
@@ -52,6 +53,7 @@ pub(super) struct Task {
     /// Set for a read, until it is answered.
     pub(super) reader: Option<Reader>,
     pub(super) meter: Option<Meter>,
+    pub(super) signal: Option<Signal>,
 }
 
 impl Job {
@@ -89,7 +91,10 @@ impl Job {
 
         let execute =
             || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
-        (self.panic, self.expiry) = time_use::observe(execute);
+        let signal = self.task.signal.as_ref().map(Signal::borrow);
+        let panic;
+        (panic, self.expiry) = show(signal, || time_use::observe(execute));
+        self.panic = panic.map(|message| Panic::caught(Cause::Write, message));
         self.table_growth = scope::growth() - growth_before;
     }
 
@@ -134,7 +139,7 @@ impl Job {
                 index,
                 header,
                 reply: &mut self.reply,
-                panic: self.panic.take(),
+                panic: self.panic.take().map(|panic| panic.message),
                 expiry: self.expiry,
             };
             return reader.answer(result, reply_writer, counters, calls, send);
@@ -175,13 +180,7 @@ impl Job {
     ) -> Result<(), Panic> {
         replicated.merge_effects(self.task.partitions.first(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);
-        match self.panic.take() {
-            Some(message) => Err(Panic {
-                cause: Cause::Write,
-                message,
-            }),
-            None => Ok(()),
-        }
+        self.panic.take().map_or(Ok(()), Err)
     }
 
     /// Drops the request and reply.

@@ -21,6 +21,7 @@ use std::time::Duration;
 use r2p2::wire::{Items, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
+use super::beacon::Running;
 use super::calls::Calls;
 use super::health::Health;
 use super::reader::Finished;
@@ -432,7 +433,7 @@ impl Scheduler {
             "job-overtakes-expiry",
             self.last_entry.time.max(committed.entry.time) >= next_expiry
         ) && !mutated!(ExpiryOvertaken);
-        if may_expire || applier.health.is_skipped(committed.index) {
+        if may_expire || applier.health.has_omissions(committed.index) {
             return None;
         }
 
@@ -741,9 +742,13 @@ impl Scheduler {
             })
             && let Some(reader) = reader.take()
         {
-            applier
-                .slow_reads
-                .add((offer, reader), (index, &context), header, applier.counters);
+            applier.slow_reads.add(
+                (offer, reader),
+                applier.calls,
+                (index, &context),
+                header,
+                applier.counters,
+            );
             // The read no longer needs its partitions: it has a view, or will be retried at a later
             // index. Writes can go ahead however long it takes.
             slot.state = State::Read;
@@ -774,6 +779,12 @@ impl Scheduler {
             header: header.with_timing(slot.work.timing()),
             writer: (is_write && request.should_reply).then_some(head),
             reader,
+            signal: applier.calls.signal(request.body, || match &slot.work {
+                Work::Apply(it) if is_write => {
+                    applier.replicated.running(it.index, it.part.position)
+                }
+                _ => Running::Read,
+            }),
             meter: is_write.then(|| applier.meter.clone()),
         };
         let job = Job::new(

@@ -240,7 +240,8 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
             Some(Halt {
                 index: 2,
                 position,
-                cause: Cause::Write
+                cause: Cause::Write,
+                failure: None,
             })
         );
         skip = skip.union(node.halt().unwrap().skip());

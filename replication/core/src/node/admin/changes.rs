@@ -15,6 +15,7 @@ use crate::admin::{
     AdminCommand, AdminReply, Applicant, InvalidCommand, LeaderHint, Operation, Precondition,
     Refusal, RefusalReason, parse_node_id, provisional_cluster_id,
 };
+use crate::applier::Halt;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
@@ -540,6 +541,7 @@ impl ChangePlanner<'_> {
         // ours are known, so that none is forgotten in the meantime.
         next.quota.derived = None;
         next.obsolete_revoked.clear();
+        next.builds = self.own_build_in(next.service.format());
 
         // The operator may have raised the lease wait after the backup was taken.
         let configured_wait_s = self.config.settings.timeline.lease_wait_s();
@@ -576,11 +578,21 @@ impl ChangePlanner<'_> {
         self.propose_settings(&Settings {
             // Without this, the keys would briefly take the whole quota of a small disk.
             keys: self.derive_key_budget(service.format(), current.quota, false),
+            builds: if current.builds.is_empty() {
+                self.own_build_in(service.format())
+            } else {
+                current.builds.clone()
+            },
             service,
             version_since,
             is_upgrade_held: false,
             ..current.clone()
         })
+    }
+
+    /// The other members report their builds once they see that theirs is missing.
+    fn own_build_in(&self, format: Format) -> Vec<u64> {
+        Vec::from_iter((format >= Format::SECOND).then_some(self.config.build))
     }
 
     pub(crate) fn hold_upgrade(&self) -> Result<Change, CommandError> {
@@ -750,7 +762,7 @@ impl ChangePlanner<'_> {
             .halt()
             .filter(|halt| (halt.index, halt.position) == (index, position));
         let required_skip = halt.map(|halt| halt.skip());
-        let existing_skip = self.raft().settings().skip_at(index);
+        let existing_skip = self.raft().log().skip_at(index, LogIndex::MAX);
         let is_decided = match required_skip {
             Some(required) => existing_skip.contains(required),
             None => existing_skip.affects(position),
@@ -786,10 +798,27 @@ impl ChangePlanner<'_> {
         self.check_no_follower_executed(leader, index)?;
 
         let skip = required_skip.unwrap_or(Skip::operation(position));
+        if log.settings_at(index - 1).service.format() >= Format::SECOND {
+            // Our own failures include those that were decided before.
+            let calls = required_skip.unwrap_or(existing_skip.union(skip));
+            let next = log.settings();
+            return self
+                .propose_settings(&next.with_verdict(index, calls.union(Skip::BY_OPERATOR)));
+        }
         match self.raft().settings().with_skip(index, skip) {
             Some(next) => self.propose_settings(&next),
             None => Err(cannot_skip(index, "too many entries are already skipped")),
         }
+    }
+
+    /// Makes all nodes drop these `calls`, on which our own service has halted.
+    pub(crate) fn propose_verdict(
+        &self,
+        index: LogIndex,
+        calls: Skip,
+    ) -> Result<Change, CommandError> {
+        self.check_safe_to_skip(index)?;
+        self.propose_settings(&self.raft().settings().with_verdict(index, calls))
     }
 
     fn check_safe_to_skip(&self, index: LogIndex) -> Result<(), CommandError> {
@@ -861,6 +890,7 @@ impl ChangePlanner<'_> {
         let mut snapshots = self.execution.trusted_snapshots(self.snapshots.fetchable());
 
         self.config.durable
+            || self.execution.halt().is_some_and(Halt::is_intact)
             || first_index == 1
             || snapshots
                 .any(|snapshot| snapshot.index < halted_at && snapshot.index + 1 >= first_index)
@@ -1272,6 +1302,7 @@ mod tests {
                 index: 2,
                 position: 0,
                 cause: Cause::Write,
+                failure: None,
             }),
             &mut parts.out,
         );

@@ -78,15 +78,13 @@ impl EntrySource<'_> {
         let divergence = self.execution.divergence();
         let previous_index = first.saturating_sub(1).min(executed);
         let version_since = log.settings_at(executed).version_since;
-        let executed_skips = settings
-            .skipped
-            .range(first..)
-            .map(|(index, skip)| (*index, skip.to_bits()))
-            .take_while(|(index, _)| *index <= executed);
+        let executed_skips = log
+            .skips(first..=executed, self.raft.commit())
+            .map(|(index, skip)| (index, skip.to_bits()));
 
         LogStatus {
             is_leader: self.raft.is_leader(),
-            oldest: log.oldest(),
+            oldest: log.oldest_with_skips(),
             executed,
             previous_term: log.term_at(previous_index),
             clock: LogClock::new(self.clock, log.time_at(executed)),
@@ -104,7 +102,9 @@ impl EntrySource<'_> {
         // WAL reads for this node and its followers take priority.
         let is_wal_idle = !log.has_pending_reads();
         let records = (query.first..=last).map_while(|index| {
-            if is_wal_idle {
+            if index < log.oldest_with_skips() {
+                None
+            } else if is_wal_idle {
                 log.read(index)
             } else {
                 log.get_cached(index)

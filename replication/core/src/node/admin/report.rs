@@ -117,7 +117,7 @@ impl Report<'_> {
                 used: self.intake.quota().used(),
                 is_explicit: quota.explicit.is_some(),
             }),
-            halted: self.execution.halted_at(),
+            halted: self.execution.stuck_at(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
             diverged_at: divergence.diverged_at(),
             missing_space: self.missing_space.clone(),
@@ -242,7 +242,7 @@ impl Report<'_> {
 
     /// See [`StatusReport::is_serving`].
     fn is_serving(&self, now: Instant) -> bool {
-        if self.load.stalled_for(now) >= STALL_MAX || self.execution.halted_at().is_some() {
+        if self.load.stalled_for(now) >= STALL_MAX || self.execution.stuck_at().is_some() {
             return false;
         }
         if self.config.mode == Mode::Unreplicated {
@@ -279,7 +279,7 @@ impl Report<'_> {
             Some(NotReady::RepairHeld)
         } else if self.execution.divergence().diverged_at().is_some() {
             Some(NotReady::Diverged)
-        } else if let Some(index) = self.execution.halted_at() {
+        } else if let Some(index) = self.execution.stuck_at() {
             Some(NotReady::Halted(index))
         } else if self.raft.leader().is_none() {
             Some(NotReady::NoLeader)

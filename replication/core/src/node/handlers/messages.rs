@@ -2,7 +2,7 @@ use bytes::Bytes;
 use r2p2::server::Via;
 
 use super::replication::{self, RequestSource, retry_pending_appends, try_follow_leader};
-use super::{commands, direct_reads, elections, snapshot_store};
+use super::{commands, direct_reads, elections, snapshot_store, verdicts};
 use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, Piece, RepairFetch};
@@ -107,6 +107,8 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
                 snapshot_store::compare_state_hashes(parts);
             }
         }
+        (Message::ExecutionReport(report), Some(_)) => verdicts::handle_report(parts, from, report),
+        (Message::Stands(index), _) if is_current_term => verdicts::handle_stands(parts, index),
         (other, _) => handle_snapshot_transfer(parts, from, other),
     }
 }

@@ -14,3 +14,4 @@ mod slow_reads;
 pub(super) mod snapshot_store;
 pub(super) mod timeouts;
 pub(super) mod unreplicated;
+pub(super) mod verdicts;

@@ -1,6 +1,6 @@
 use super::commands::{check_time_of_day, try_change};
 use super::elections::{campaign_if_due, suspect_leader, transfer_leadership};
-use super::snapshot_store;
+use super::{snapshot_store, verdicts};
 use crate::consensus::Consensus;
 use crate::node::context::context;
 use crate::node::output::deadline::Deadline;
@@ -162,6 +162,8 @@ fn tick(parts: &mut Parts) {
         snapshot_store::repair_diverged_state(parts);
     }
 
+    parts.execution.tick();
+    verdicts::report(parts);
     snapshot_store::tick(parts);
     parts
         .scrubber
@@ -195,6 +197,11 @@ fn tick_as_leader(parts: &mut Parts) {
         .replicator_mut()
         .log_changes(now, parts.replica.raft());
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
+    let progress = (parts.execution.applied(), parts.replica.raft().log().last());
+    let log_time = leader.time(now);
+    leader
+        .orderer_mut()
+        .release_throttled(log_time, progress, &parts.bodies);
     let successor = leader.successor_if_deaf(&mut parts.election, context!(parts));
     transfer_leadership(parts, successor);
 

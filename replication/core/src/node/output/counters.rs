@@ -74,6 +74,8 @@ r2p2::counters! {
     requests_refused_full,
     /// Requests the leader dropped because they waited too long to be ordered.
     requests_refused_waited_too_long,
+    /// Requests that the leader held back, because the same key's call of that method had failed.
+    requests_throttled,
     /// Requests dropped before ordering because the client's deadline had passed.
     requests_refused_abandoned,
     /// Requests that met a standing queue and got a congestion mark, which slows the client down.

@@ -47,6 +47,8 @@ pub(crate) struct Outbox {
     is_withholding_work: bool,
     /// Set while the replica's state is unverified.
     is_withholding_replies: bool,
+    /// Set while the log doesn't name our build, with the same effect.
+    is_build_unlogged: bool,
 }
 
 impl Outbox {
@@ -74,6 +76,7 @@ impl Outbox {
             last_rid: 0,
             is_withholding_work: false,
             is_withholding_replies: false,
+            is_build_unlogged: false,
         }
     }
 
@@ -148,7 +151,7 @@ impl Outbox {
         }
         if guard!(
             "reply-from-unverified-replay",
-            self.is_withholding_replies && work.is_optional()
+            (self.is_withholding_replies | self.is_build_unlogged) && work.is_optional()
         ) {
             return;
         }
@@ -156,7 +159,7 @@ impl Outbox {
     }
 
     pub(crate) fn is_withholding(&self) -> bool {
-        self.is_withholding_work || self.is_withholding_replies
+        self.is_withholding_work || self.is_withholding_replies || self.is_build_unlogged
     }
 
     /// Sets whether to drop all applier work. Clients retransmit and get replies from another node.
@@ -168,6 +171,11 @@ impl Outbox {
     /// resent replies. Clients retransmit.
     pub(crate) fn withhold_replies(&mut self, withholds: bool) {
         self.is_withholding_replies = withholds;
+    }
+
+    /// Like [`withhold_replies`](Self::withhold_replies), for as long as our build isn't logged.
+    pub(crate) fn withhold_for_build(&mut self, withholds: bool) {
+        self.is_build_unlogged = withholds;
     }
 
     pub(crate) fn snapshot_store(&mut self, work: SnapshotStoreWork) {

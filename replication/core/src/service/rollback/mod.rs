@@ -11,8 +11,6 @@ mod attempt;
 mod image;
 mod journal;
 pub mod marks;
-#[cfg(test)]
-mod tests;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -157,7 +155,13 @@ impl Rollback {
             (result, outcome) => {
                 _ = marks.discard();
                 let ended = result.map(|()| outcome);
-                self.settle(service, call, context, &mut execute, (undo_log, start, ended));
+                self.settle(
+                    service,
+                    call,
+                    context,
+                    &mut execute,
+                    (undo_log, start, ended),
+                );
             }
         }
     }

@@ -479,6 +479,24 @@ impl Divergence {
         }
     }
 
+    /// Gives up a state that can't follow what the cluster has decided about the entry at `index`.
+    pub(super) fn abandon_state(
+        &mut self,
+        index: LogIndex,
+        repair_min: LogIndex,
+        cx: &mut Context<'_>,
+    ) {
+        guard!("failure-not-shared");
+        tracing::warn!(
+            node = %self.config.me.node(), index,
+            "a call of this entry has failed on some members but not on others, so this replica \
+             stops serving clients until it has fetched the state of one that had the other outcome"
+        );
+        // The cause is known, and the caller may keep repeating it until a rollout has finished.
+        self.next_repair_at = cx.now;
+        self.quarantine(index, repair_min, cx.out);
+    }
+
     /// Stops using a state that diverged at `index`. Only snapshots from `repair_min` on may
     /// replace it.
     fn quarantine(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {

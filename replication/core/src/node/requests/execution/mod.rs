@@ -11,11 +11,12 @@
 mod backlog;
 mod bundles;
 mod divergence;
+mod halts;
 mod lag;
 mod queued_reads;
 mod replay;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -26,10 +27,12 @@ use r2p2::wire::Mark;
 pub(crate) use self::backlog::Backlog;
 use self::bundles::Bundles;
 use self::divergence::Divergence;
+use self::halts::Halts;
 use self::lag::Lag;
 use self::queued_reads::QueuedReads;
 use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
+use crate::Format;
 use crate::applier::digests::StateDigest;
 use crate::applier::{Committed, Halt, Part, Unavailable, Work};
 use crate::config::{Mode, NodeConfig};
@@ -37,8 +40,8 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
-use crate::log::settings::{SKIPPED_MAX, Skip};
-use crate::message::StateHash;
+use crate::log::settings::Skip;
+use crate::message::{self, ExecutionReport, FailedCalls, StateHash};
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
 use crate::node::output::{Outbox, StopReason};
@@ -62,12 +65,12 @@ pub(crate) struct Execution {
     max_dispatched: LogIndex,
     /// The last dispatched entry that may fire timers.
     last_timer_tick: LogIndex,
-    halt: Option<Halt>,
-    /// The skip decision in effect when the state was last restored after a panic.
-    revived_with: Option<SkipDecision>,
-    skipped: BTreeMap<LogIndex, Skip>,
-    /// The committed skips that leaders have announced, ahead of the entries that decide them.
-    expected_skips: BTreeMap<LogIndex, Skip>,
+    /// The last index that an earlier process had stored.
+    stored_at_start: LogIndex,
+    /// Whether the settings at `dispatched` name our build. Until then, we may lack verdicts on
+    /// entries that our build gets through, so nothing that depends on the state leaves the node.
+    is_build_logged: bool,
+    halts: Halts,
     bundles: Bundles,
     installing: Option<LogIndex>,
     /// Index range of the snapshots requested since `installing` was last `None`.
@@ -97,22 +100,6 @@ struct WalEntry {
     body_len: usize,
 }
 
-/// The parts of an entry that the committed settings exclude from execution.
-#[derive(Clone, Copy, PartialEq)]
-struct SkipDecision {
-    index: LogIndex,
-    parts: Skip,
-}
-
-impl SkipDecision {
-    fn at(index: LogIndex, raft: &Consensus) -> Self {
-        Self {
-            index,
-            parts: raft.committed_settings().skip_at(index),
-        }
-    }
-}
-
 impl Execution {
     pub(crate) fn new(config: &Arc<NodeConfig>, log: Option<&Log>) -> Self {
         Self {
@@ -124,10 +111,9 @@ impl Execution {
             replay_up_to: log.map_or(0, Log::last),
             max_dispatched: 0,
             last_timer_tick: 0,
-            halt: None,
-            revived_with: None,
-            skipped: BTreeMap::new(),
-            expected_skips: BTreeMap::new(),
+            stored_at_start: log.map_or(0, Log::last),
+            is_build_logged: true,
+            halts: Halts::default(),
             bundles: Bundles::default(),
             installing: None,
             pending_installs: 0..=0,
@@ -217,40 +203,99 @@ impl Execution {
     }
 
     pub(crate) fn halted_at(&self) -> Option<LogIndex> {
-        self.halt.map(|halt| halt.index)
+        self.halt().map(|halt| halt.index)
     }
 
     pub(crate) const fn halt(&self) -> Option<Halt> {
-        self.halt
+        self.halts.current()
+    }
+
+    /// Like [`halted_at`](Self::halted_at), but ignores the usual short wait for a verdict.
+    pub(crate) fn stuck_at(&self) -> Option<LogIndex> {
+        self.halts.stuck_at(self.config.timing.tick)
+    }
+
+    pub(crate) fn tick(&mut self) {
+        self.halts.tick();
     }
 
     /// Whether the next entry has an announced skip that isn't committed here yet.
     pub(crate) fn awaits_decision(&self, raft: &Consensus) -> bool {
-        let next = self.dispatched + 1;
-        self.expected_skips
-            .get(&next)
-            .is_some_and(|&parts| !raft.committed_settings().skip_at(next).contains(parts))
+        self.halts.awaits_decision(self.dispatched + 1, raft)
     }
 
-    /// Keeps each of these entries from being executed until the decision to skip it is committed
-    /// here. A build with a fix wouldn't panic on it, and so wouldn't stop by itself.
+    /// See [`Halts::expect_skips`].
     pub(crate) fn expect_skips(&mut self, skips: Vec<(LogIndex, Skip)>) {
-        for (index, parts) in skips {
-            // A cluster has at most this many, so any more would be forged.
-            if self.expected_skips.len() < SKIPPED_MAX || self.expected_skips.contains_key(&index) {
-                tracing::debug!(
-                    node = %self.config.me.node(),
-                    skipped = index,
-                    "the leader has announced a skipped entry, which waits for its decision"
-                );
-                let expected = self.expected_skips.entry(index).or_default();
-                *expected = expected.union(parts);
-            }
+        self.halts.expect_skips(skips, self.dispatched);
+    }
+
+    /// Whether we've skipped all that the latest settings of format 2 say about dispatched entries.
+    pub(crate) fn has_obeyed_verdicts(&self, log: &Log) -> bool {
+        let mut dispatched = log.settings().skipped.range(..=self.dispatched);
+        log.settings().service.format() >= Format::SECOND
+            && dispatched.all(|(index, skip)| self.halts.has_obeyed(*index, *skip, log))
+    }
+
+    /// Describes our execution to the leader.
+    pub(crate) fn report(&self, raft: &Consensus) -> ExecutionReport {
+        let unresolved = self
+            .halts
+            .unresolved(raft)
+            .filter(|_| self.installing.is_none());
+        let execution = match unresolved.and_then(|halt| Some((halt.index, halt.failure?))) {
+            _ if self.divergence.diverged_at().is_some() => message::Execution::Diverged,
+            Some((index, failure)) => message::Execution::Halted(FailedCalls {
+                index,
+                calls: failure.calls,
+                verdict: raft.log().skip_at(index, raft.commit()),
+                location: failure.location,
+                is_given_up: failure.is_given_up,
+                was_stored: index <= self.stored_at_start,
+                may_have_finished: failure.may_have_finished || self.was_executed_before(index),
+            }),
+            None => message::Execution::Running,
+        };
+        ExecutionReport {
+            build: self.config.build,
+            execution,
         }
     }
 
+    /// Whether the leader needs `report` now.
+    pub(crate) fn should_send(
+        &mut self,
+        now: Instant,
+        report: ExecutionReport,
+        raft: &Consensus,
+    ) -> bool {
+        self.halts.should_send(now, report, raft.settings())
+    }
+
+    /// Starts to replace our state, because the entry at `index`, on which our service has halted,
+    /// stands. Returns whether that is news.
+    pub(crate) fn handle_stands(
+        &mut self,
+        index: LogIndex,
+        newest_snapshot: LogIndex,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let is_reported = matches!(
+            self.report(cx.raft).execution,
+            message::Execution::Halted(failed) if failed.index == index
+        );
+        // A new build that fails on what the old one executed must stop its own rollout.
+        let changes_past = self.was_executed_before(index) && self.replay.involves_other_build();
+        if !is_reported || changes_past {
+            return false;
+        }
+
+        let repair_min = index.max(newest_snapshot + 1);
+        self.divergence.abandon_state(index, repair_min, cx);
+        true
+    }
+
     pub(crate) fn is_healthy(&self) -> bool {
-        self.halt.is_none() && self.divergence.diverged_at().is_none()
+        self.halt().is_none() && self.divergence.diverged_at().is_none()
     }
 
     pub(crate) fn divergence(&self) -> &Divergence {
@@ -351,11 +396,11 @@ impl Execution {
 
     /// A `halt` of `None` means recovery from a panic. Returns whether anything changed.
     pub(crate) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
-        if out.is_stopped() || halt == self.halt {
+        if out.is_stopped() || halt == self.halt() {
             return false;
         }
 
-        self.halt = halt;
+        self.halts.set(halt);
         if halt.is_some() {
             out.counters_mut().halts += 1;
         }
@@ -382,7 +427,7 @@ impl Execution {
     /// never caught up or the state is unverified.
     pub(crate) fn up_to_date_at(&self) -> Option<Instant> {
         let caught_up_at = self.lag.up_to_date_at(self.applied)?;
-        self.is_verified().then_some(caught_up_at)
+        (self.is_verified() && self.is_build_logged).then_some(caught_up_at)
     }
 
     /// Records that the log was overwritten from `first` on, so that replies to the new entries
@@ -467,8 +512,7 @@ impl Execution {
         // Pause at each stored hash until it has been compared. Otherwise a build that behaves
         // differently could go on to execute new entries, and answer them from a wrong state.
         let last = dispatchable.min(next_hash_at);
-        let has_skips =
-            !raft.log().settings().skipped.is_empty() || !self.expected_skips.is_empty();
+        let has_skips = !raft.log().settings().skipped.is_empty() || self.halts.expects_skips();
 
         while self.dispatched < last && !self.is_window_full() {
             let index = self.dispatched + 1;
@@ -504,18 +548,21 @@ impl Execution {
             let is_for_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
             // Entries marked as replayed are executed without a reply.
             let replayed = index <= self.replay_up_to
+                || !self.is_build_logged
                 || is_inherited && !mutated!(RecoveredTailAnswered)
                 || guard!("reply-to-predecessors-entry", is_for_predecessor)
                     && !mutated!(EarlierIncarnationAnswered);
 
             if record.entry.kind == EntryKind::Settings
-                && !(self.verify_version_change(index, log, cx.out)
-                    && self.verify_skips(index, log, cx.out))
+                && !(self.verify_version_change(index, log, cx.out) && self.verify_skips(index, cx))
             {
                 return;
             }
-            if has_skips && !self.dispatch_skip(index, raft, cx.out) {
+            if has_skips && !self.halts.dispatch_skip(index, raft, cx.out) {
                 return;
+            }
+            if record.entry.kind == EntryKind::Settings {
+                self.follow_builds(index, log, cx.out);
             }
             verify!(
                 index <= raft.commit().min(raft.persisted()),
@@ -564,23 +611,11 @@ impl Execution {
         }
     }
 
-    /// Tells the applier what to skip at `index`, if anything. Returns `false` while the latest
-    /// decision about that entry is uncommitted, or isn't in our log yet.
-    fn dispatch_skip(&mut self, index: LogIndex, raft: &Consensus, out: &mut Outbox) -> bool {
-        let parts = raft.committed_settings().skip_at(index);
-        if !parts.contains(raft.log().settings().skip_at(index)) {
-            guard!("skip-not-committed");
-            return false;
-        }
-        if guard!("skip-not-received", self.awaits_decision(raft)) {
-            return false;
-        }
-
-        if raft.committed_settings().has_skip(index) {
-            self.skipped.insert(index, parts);
-            out.apply(Work::Skip(index, parts));
-        }
-        true
+    /// Must be called whenever `dispatched` moves to `index` and so to other settings.
+    fn follow_builds(&mut self, index: LogIndex, log: &Log, out: &mut Outbox) {
+        let is_logged = log.settings_at(index).names_build(self.config.build);
+        self.is_build_logged = is_logged || mutated!(BuildsNotLogged);
+        out.withhold_for_build(!self.is_build_logged);
     }
 
     /// Records that we must answer the entry at `index`, and tells the applier if NAT requires a
@@ -650,11 +685,11 @@ impl Execution {
         out.apply(Work::Apply(committed));
     }
 
-    /// Restarts a panicked service once a decision to skip the offending entry is committed.
-    /// Returns whether dispatch may continue.
+    /// Continues after a panic, once a decision about the entry is committed. Returns whether
+    /// dispatch may continue.
     ///
-    /// The service is reset to one of `snapshots` or to the start of the log. If neither is
-    /// possible, the node stops.
+    /// A service that couldn't roll the call back is reset to one of `snapshots` or to the start of
+    /// the log. If neither is possible, the node stops.
     fn try_resolve_halt(
         &mut self,
         snapshots: impl Iterator<Item = SnapshotInfo>,
@@ -662,20 +697,23 @@ impl Execution {
     ) -> bool {
         let raft = cx.raft;
         let log = raft.log();
-        // If the log starts after the entry, a later snapshot has already replaced the state.
-        let is_unresolved = |&index: &LogIndex| {
-            index >= log.oldest() && self.revived_with != Some(SkipDecision::at(index, raft))
-        };
-        let Some(halted_at) = self.halted_at().filter(is_unresolved) else {
+        let Some(halt) = self.halts.unresolved(raft) else {
             return true;
         };
-
-        // If we already skipped these parts, another operation in the bundle caused the panic.
-        let decision = SkipDecision::at(halted_at, raft);
-        if !raft.committed_settings().has_skip(halted_at)
-            || self.skipped.get(&halted_at) == Some(&decision.parts)
-        {
+        let halted_at = halt.index;
+        // The applier will continue from that snapshot anyway.
+        if self.installing.is_some_and(|index| index >= halted_at) && halt.failure.is_some() {
+            return true;
+        }
+        let Some(verdict) = self.halts.take_resolution(halt, raft) else {
             return false;
+        };
+
+        if halt.is_intact() {
+            // The applier has ignored everything after the entry.
+            self.rewind(halted_at, log, cx.out);
+            cx.out.apply(Work::Resume(halted_at, verdict));
+            return true;
         }
 
         // All entries after the snapshot must be in memory. The applier reports no progress while
@@ -695,10 +733,8 @@ impl Execution {
             skipped = halted_at,
             "restarting the service to skip an entry"
         );
-        self.revived_with = Some(decision);
         self.replay_up_to = self.replay_up_to.max(self.applied);
-        self.dispatched = snapshot.map_or(0, |info| info.index);
-        self.bundles = Bundles::default();
+        self.rewind(snapshot.map_or(0, |info| info.index), log, cx.out);
         cx.out.apply(Work::Reset);
         if let Some(info) = snapshot {
             self.install(info, log, cx.out);
@@ -706,25 +742,24 @@ impl Execution {
         true
     }
 
+    /// Dispatches the entries after `index` again.
+    fn rewind(&mut self, index: LogIndex, log: &Log, out: &mut Outbox) {
+        self.dispatched = index;
+        self.bundles = Bundles::default();
+        self.from_wal.retain(|entry| entry.index <= index);
+        self.from_wal_bytes = self.from_wal.iter().map(|entry| entry.body_len).sum();
+        self.follow_builds(index, log, out);
+    }
+
     /// Checks that we've skipped everything that the settings entry at `index` marks as skipped,
     /// and returns whether dispatch may continue.
     ///
-    /// If we've executed any of it instead, our state differs from the others', so the node stops.
-    fn verify_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
-        let previous = log.settings_at(index - 1);
-        let skipped_parts = |entry_index: LogIndex| {
-            let by_applier = self.skipped.get(&entry_index).copied().unwrap_or_default();
-            previous.skip_at(entry_index).union(by_applier)
-        };
-
-        let required = &log.settings_at(index).skipped;
-        let not_skipped = required
-            .iter()
-            .find(|&(&entry_index, &parts)| !skipped_parts(entry_index).contains(parts));
-        let Some((&executed, _)) = not_skipped else {
+    /// If we've executed any of it instead, our state differs from the others'.
+    fn verify_skips(&mut self, index: LogIndex, cx: &mut Context<'_>) -> bool {
+        let log = cx.raft.log();
+        let Some(executed) = self.halts.find_disobeyed(index, log) else {
             return true;
         };
-
         if executed > self.applied {
             // The applier hasn't reported yet whether the service panics on this entry.
             guard!("skip-of-entry-in-flight");
@@ -732,7 +767,12 @@ impl Execution {
         }
 
         guard!("skip-of-executed-entry");
-        out.stop(StopReason::HasExecuted { index: executed });
+        if log.settings_at(executed - 1).service.format() >= Format::SECOND {
+            // None of our snapshots is as new as the verdict.
+            self.divergence.abandon_state(executed, index, cx);
+        } else {
+            cx.out.stop(StopReason::HasExecuted { index: executed });
+        }
         false
     }
 
@@ -767,6 +807,8 @@ impl Execution {
         self.divergence.handle_state_replaced(info.index, out);
         self.replay.advance_to(info.index, out);
         self.dispatched = info.index;
+        self.halts.handle_install(info.index);
+        self.follow_builds(info.index, log, out);
         self.pending_installs = match self.pending_installs() {
             Some(range) => info.index.min(*range.start())..=info.index.max(*range.end()),
             None => info.index..=info.index,
@@ -979,7 +1021,7 @@ impl Execution {
 
         self.divergence.begin_repair(cx.now);
         // The snapshot also revives a service that has panicked.
-        self.revived_with = self.halted_at().map(|index| SkipDecision::at(index, raft));
+        self.halts.mark_resolved(raft);
         self.install(info, raft.log(), cx.out);
         None
     }
@@ -988,7 +1030,7 @@ impl Execution {
     pub(crate) fn accept_state(&mut self, out: &mut Outbox) -> bool {
         // We may never reach the lost leader's commit indexes, or receive its decisions.
         self.lag = Lag::default();
-        self.expected_skips.clear();
+        self.halts.forget_expected();
 
         let diverged_at = self.divergence.diverged_at();
         self.divergence.accept(out);
@@ -1196,6 +1238,7 @@ mod tests {
                 index: 1,
                 position: 0,
                 cause: Cause::Write,
+                failure: None,
             }),
             &mut parts.out,
         );
@@ -1251,6 +1294,7 @@ mod tests {
                 index: 2,
                 position: 0,
                 cause: Cause::Write,
+                failure: None,
             }),
             &mut parts.out,
         );

@@ -18,7 +18,9 @@ mod health;
 mod orderer;
 mod read_indexes;
 mod replicator;
+mod throttle;
 mod upgrade;
+mod verdicts;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use self::orderer::{LogPosition, Orderer};
 use self::read_indexes::ReadIndexes;
 use self::replicator::{Followers, Replicator};
 use self::upgrade::{Offer, Upgrade};
+use self::verdicts::Verdicts;
 use super::election::Election;
 use crate::Format;
 use crate::config::{NodeConfig, Timing};
@@ -41,9 +44,11 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
+use crate::log::settings::Skip;
 use crate::membership::UNCLAIMED;
 use crate::message::{
-    AppendAck, AppendEntry, ForwardIds, Installed, MemberProgress, ReadIndex, ReadQuery,
+    AppendAck, AppendEntry, FailedCalls, ForwardIds, Installed, MemberProgress, ReadIndex,
+    ReadQuery,
 };
 use crate::node::context::Context;
 use crate::node::output::Outbox;
@@ -79,6 +84,7 @@ pub(crate) struct Leader {
     read_indexes: ReadIndexes,
     aggregation: Aggregation,
     health: Health,
+    verdicts: Verdicts,
     /// Client packets for all nodes received in this term, to tell overload from deafness.
     client_packets: u64,
     /// Requests whose replies were taken over from a failed node.
@@ -109,6 +115,7 @@ impl Leader {
             read_indexes: ReadIndexes::new(config.me),
             aggregation: Aggregation::new(now, config, last),
             health: Health::default(),
+            verdicts: Verdicts::new(now, config.me),
             client_packets: 0,
             inherited_requests: BTreeMap::new(),
             offer: Offer::of(config.service.own()),
@@ -136,6 +143,21 @@ impl Leader {
 
     pub(crate) fn orderer_mut(&mut self) -> &mut Orderer {
         &mut self.orderer
+    }
+
+    pub(crate) fn verdicts_mut(&mut self) -> &mut Verdicts {
+        &mut self.verdicts
+    }
+
+    /// See [`Verdicts::stands`].
+    pub(crate) fn stands(&self, failed: &FailedCalls, applied: LogIndex, raft: &Consensus) -> bool {
+        self.verdicts
+            .stands(failed, applied, self.followers(), raft)
+    }
+
+    /// See [`Verdicts::decide`].
+    pub(crate) fn verdict(&self, now: Instant, raft: &Consensus) -> Option<(LogIndex, Skip)> {
+        self.verdicts.decide(now, self.followers(), raft)
     }
 
     pub(crate) fn has_quorum(&self, now: Instant, raft: &Consensus) -> bool {

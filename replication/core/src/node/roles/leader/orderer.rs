@@ -9,6 +9,7 @@ use std::time::Duration;
 use r2p2::{Address, Digest, Instant};
 
 use super::replicator::Followers;
+use super::throttle::{Culprit, Throttle};
 use crate::collections::fair_queue::{FairQueue, Size};
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
@@ -30,6 +31,7 @@ pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
     /// Requests waiting for a log entry, queued fairly among client keys.
     pending: FairQueue<PendingRequest>,
+    throttle: Throttle<PendingRequest>,
     known_by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
     /// Index of the term's first entry. `window` doesn't cover earlier ones.
@@ -46,6 +48,8 @@ struct PendingRequest {
     identity: Digest,
     /// Changes if the request is dropped and buffered again, so that it can't be ordered twice.
     serial: u64,
+    /// Whether it has already waited in the throttle.
+    is_released: bool,
 }
 
 impl PendingRequest {
@@ -133,20 +137,18 @@ impl Orderer {
 
         let mut pending = FairQueue::default();
         for waiting in bodies.unordered().in_arrival_order() {
-            let size = Size {
-                len: waiting.body.len(),
-                operations: waiting.head.operations(),
-            };
             let request = PendingRequest {
                 identity: waiting.head.identity,
                 serial: waiting.serial,
+                is_released: false,
             };
-            pending.push_sized(waiting.head.key, size, request);
+            pending.push_sized(waiting.head.key, queue_size(waiting), request);
         }
 
         Self {
             config: Arc::clone(config),
             pending,
+            throttle: Throttle::new(),
             known_by_forward_ids: BTreeSet::new(),
             window: ByteWindow::default(),
             term_start: log.last(),
@@ -182,10 +184,46 @@ impl Orderer {
         let request = PendingRequest {
             identity: queued.identity,
             serial: queued.serial,
+            is_released: false,
         };
         self.pending.push_sized(queued.key, queued.size, request);
         if is_by_forward_ids {
             self.known_by_forward_ids.insert(queued.identity);
+        }
+    }
+
+    /// See [`Throttle::punish`].
+    pub(crate) fn punish(&mut self, culprit: Culprit, began: Instant, now: Instant) {
+        self.throttle.punish(culprit, began, now);
+    }
+
+    #[inline]
+    fn culprit_of(&self, request: PendingRequest, waiting: &Waiting) -> Option<Culprit> {
+        if self.throttle.is_idle() || request.is_released {
+            return None;
+        }
+        self.throttle.culprit_of(&waiting.head, &waiting.body)
+    }
+
+    /// Queues the throttled requests whose turn has come at log time `now`. `progress` is the
+    /// applied and the last index.
+    pub(crate) fn release_throttled(
+        &mut self,
+        now: Instant,
+        progress: (LogIndex, LogIndex),
+        bodies: &Bodies,
+    ) {
+        let is_waiting = |request: &PendingRequest| request.get(bodies).is_some();
+        for request in self.throttle.release(now, progress, is_waiting) {
+            let Some(waiting) = request.get(bodies) else {
+                continue;
+            };
+            let released = PendingRequest {
+                is_released: true,
+                ..request
+            };
+            self.pending
+                .push_sized(waiting.head.key, queue_size(waiting), released);
         }
     }
 
@@ -202,7 +240,13 @@ impl Orderer {
         while let Some(&request) = self.pending.get(0) {
             if let Some(waiting) = request.get(bodies) {
                 let Some(reason) = self.unorderable_reason(waiting, bodies, cx) else {
-                    break;
+                    let Some(culprit) = self.culprit_of(request, waiting) else {
+                        break;
+                    };
+                    cx.counters().requests_throttled += 1;
+                    self.throttle.hold(culprit, request);
+                    self.pop();
+                    continue;
                 };
 
                 let counters = cx.counters();
@@ -258,7 +302,9 @@ impl Orderer {
             let Some(waiting) = request.get(bodies) else {
                 break;
             };
-            if self.unorderable_reason(waiting, bodies, cx).is_some() {
+            if self.unorderable_reason(waiting, bodies, cx).is_some()
+                || self.culprit_of(request, waiting).is_some()
+            {
                 break;
             }
 
@@ -459,6 +505,13 @@ impl Orderer {
             "a body is announced beyond entry {last}"
         );
         Ok(())
+    }
+}
+
+fn queue_size(waiting: &Waiting) -> Size {
+    Size {
+        len: waiting.body.len(),
+        operations: waiting.head.operations(),
     }
 }
 

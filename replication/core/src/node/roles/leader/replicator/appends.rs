@@ -11,6 +11,7 @@ use crate::consensus::Consensus;
 use crate::id::LogIndex;
 use crate::log::LogRecord;
 use crate::log::entry::ENTRY_LEN;
+use crate::log::settings::Skip;
 use crate::message::{APPEND_LEN, Append, AppendEntries, AppendEntry, ENVELOPE_LEN, PIECE_LEN};
 use crate::node::output::Outbox;
 
@@ -39,8 +40,6 @@ impl EntryRange {
     ) -> Vec<Append> {
         let Self { range, bytes_max } = self;
         let log = raft.log();
-        // A follower waits for the decisions that we announce, so they must be sure to arrive.
-        let skipped = &raft.committed_settings().skipped;
         let mut appends: Vec<Append> = Vec::with_capacity(1);
         let mut append_len = 0;
         let mut total_len = 0;
@@ -55,7 +54,8 @@ impl EntryRange {
             } else {
                 None
             };
-            let skip = skipped.get(&index);
+            // A follower waits for the decisions that we announce, so they must be sure to arrive.
+            let skip = Some(log.skip_at(index, raft.commit())).filter(|it| *it != Skip::default());
             let skip_len = skip.map_or(0, |_| Append::SKIP_LEN);
             let item_len = ENTRY_LEN + 1 + skip_len + body.as_ref().map_or(0, Bytes::len);
 
@@ -85,7 +85,7 @@ impl EntryRange {
                     entry: record.entry,
                     body,
                 });
-                if let Some(&parts) = skip {
+                if let Some(parts) = skip {
                     append.skips.push((index, parts));
                 }
             }

@@ -1,0 +1,187 @@
+//! Decides what becomes of a call that has failed on some members
+//! (docs/internals/protocol/panics.md#the-verdict), and which builds the log must name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use super::replicator::Followers;
+use crate::consensus::Consensus;
+use crate::id::{LogIndex, MemberId};
+use crate::log::settings::{BUILDS_MAX, Skip};
+use crate::message::{Execution, ExecutionReport, FailedCalls};
+
+/// After this long, a member counts as silent, and its report as outdated.
+const SILENCE: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(crate) struct Verdicts {
+    me: MemberId,
+    elected_at: Instant,
+    /// The latest report of each member in this term, including our own.
+    reports: BTreeMap<MemberId, Received>,
+    /// Members only report their build while the log names several, so they need time after that.
+    builds_changed_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Received {
+    report: ExecutionReport,
+    at: Instant,
+    /// When the member first sent this report.
+    since: Instant,
+}
+
+impl Verdicts {
+    pub(super) fn new(now: Instant, me: MemberId) -> Self {
+        Self {
+            me,
+            elected_at: now,
+            reports: BTreeMap::new(),
+            builds_changed_at: now,
+        }
+    }
+
+    pub(crate) fn record(&mut self, now: Instant, from: MemberId, report: ExecutionReport) {
+        let earlier = self.reports.get(&from).filter(|it| it.report == report);
+        let since = earlier.map_or(now, |it| it.since);
+        let at = now;
+        self.reports.insert(from, Received { report, at, since });
+    }
+
+    /// Forgets old reports. Returns the builds to log, unless those are the `logged` ones.
+    pub(crate) fn builds_to_log(&mut self, now: Instant, logged: &[u64]) -> Option<Vec<u64>> {
+        self.reports.retain(|_, it| now.since(it.at) < SILENCE);
+        let running = self.reports.values().map(|it| it.report.build);
+        let is_missing = running.clone().any(|build| !logged.contains(&build));
+        // Dropping a build is always safe, because a member that still runs it then stops replying.
+        let may_drop = now.since(self.builds_changed_at) >= SILENCE;
+        if !is_missing && (!may_drop || logged.len() == 1) {
+            return None;
+        }
+
+        let keeps_all = is_missing && logged.len() + self.reports.len() <= BUILDS_MAX;
+        let kept = logged.iter().copied().filter(|_| keeps_all);
+        let builds = Vec::from_iter(BTreeSet::from_iter(running.chain(kept)));
+        (builds != logged).then(|| {
+            self.builds_changed_at = now;
+            builds
+        })
+    }
+
+    /// Whether a member has executed the entry that `failed` is about, in a way that its reporter
+    /// can't follow.
+    pub(super) fn stands(
+        &self,
+        failed: &FailedCalls,
+        applied: LogIndex,
+        followers: &Followers,
+        raft: &Consensus,
+    ) -> bool {
+        let applied_by = |member: MemberId| match followers.get(member) {
+            Some(follower) => follower.reported().applied(),
+            None if member == self.me => applied,
+            None => 0,
+        };
+        // Nobody could fetch the state of a member that is about to replace it.
+        let has_executed = |member: &MemberId| {
+            applied_by(*member) >= failed.index && self.execution_of(*member) != Execution::Diverged
+        };
+        failed.verdict == raft.log().skip_at(failed.index, LogIndex::MAX)
+            && raft.membership().members.keys().any(has_executed)
+    }
+
+    fn execution_of(&self, member: MemberId) -> Execution {
+        let received = self.reports.get(&member);
+        received.map_or(Execution::Running, |it| it.report.execution)
+    }
+
+    /// Returns the calls to drop from the entry on which we have halted, once that is safe.
+    pub(super) fn decide(
+        &self,
+        now: Instant,
+        followers: &Followers,
+        raft: &Consensus,
+    ) -> Option<(LogIndex, Skip)> {
+        let Received { report, since, .. } = *self.reports.get(&self.me)?;
+        let Execution::Halted(own) = report.execution else {
+            return None;
+        };
+        let (log, index) = (raft.log(), own.index);
+        let earlier = log.skip_at(index, LogIndex::MAX);
+        let replier = log.read(index)?.entry.replier;
+        let membership = raft.membership();
+
+        let mut failures = Vec::new();
+        let mut covered_builds = Vec::new();
+        let mut accounted_for = Vec::new();
+        let (mut has_silent, mut has_lagging) = (false, false);
+        for &member in membership.members.keys() {
+            let follower = followers.get(member);
+            let applied = follower.map_or(0, |it| it.reported().applied());
+            match self.execution_of(member) {
+                Execution::Halted(failed) if (failed.index, failed.verdict) == (index, earlier) => {
+                    failures.push(failed);
+                }
+                // It will only resume from the snapshot of a member that has obeyed the verdict.
+                Execution::Diverged => {}
+                _ if applied >= index && !mutated!(MajorityDropsCall) => return None,
+                // It may have answered, or be about to.
+                _ if member.node() == replier && !mutated!(MajorityDropsCall) => return None,
+                _ => {
+                    let heard = follower.and_then(|it| it.heard());
+                    if now.since(heard.unwrap_or(self.elected_at)) >= SILENCE {
+                        has_silent = true;
+                    } else if heard.is_some() && applied + 1 < index && now.since(since) >= SILENCE
+                    {
+                        // It hasn't begun the entry, and stops before it when it sees the verdict.
+                        has_lagging = true;
+                    } else if !mutated!(MajorityDropsCall) {
+                        return None;
+                    }
+                    continue;
+                }
+            }
+            accounted_for.push(member);
+            covered_builds.extend(self.reports.get(&member).map(|it| it.report.build));
+        }
+
+        // The member that got furthest may have answered the calls before its first failure.
+        let calls = failures
+            .iter()
+            .map(|it| it.calls)
+            .max_by_key(|it| it.progress())?;
+        // Any build that the log names may have executed the entry and replied, even on a member
+        // that runs another one by now. Only if all have failed at their first try is that ruled out.
+        let is_first_try =
+            failures.iter().filter(|it| !it.was_stored).count() == membership.members.len();
+        let mut builds = log.builds_since(index);
+        let has_other_build = !is_first_try && builds.any(|build| !covered_builds.contains(&build));
+        // Time and memory differ between nodes, so only a panic says anything about the others.
+        let is_given_up = failures.iter().any(|it| it.is_given_up);
+        let is_same_panic = log.settings_at(index).service.is_typed()
+            && own.location != 0
+            && failures.iter().all(|it| it.location == own.location);
+
+        let is_unsafe = !membership.is_quorum(|member| accounted_for.contains(&member))
+            || !calls.contains(earlier.calls())
+            || calls == earlier.calls()
+            || (failures.iter().any(|it| it.may_have_finished) && !mutated!(FinishedCallDropped))
+            || (guard!("verdict-despite-other-build", has_other_build)
+                && !mutated!(BuildsNotLogged))
+            || ((has_silent || has_lagging) && is_given_up && !mutated!(HangPresumed))
+            || (has_silent && !is_same_panic && !mutated!(HangPresumed));
+        if is_unsafe {
+            return None;
+        }
+
+        let is_presumed = has_silent || earlier.contains(Skip::PRESUMED);
+        let flags = if is_presumed {
+            Skip::PRESUMED
+        } else {
+            Skip::default()
+        };
+        Some((index, calls.union(flags)))
+    }
+}
