@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::{
-    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route,
-    SchedulerAction, SlowRead, StateDigest, VIEWS_PER_WORKER, Work,
+    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Overlap,
+    SchedulerAction, SlowRead, StateDigest, Step, Transmit, VIEWS_PER_WORKER, Work, WorkQueue,
 };
 use hovercraft_core::service::Machine;
 use r2p2::Address;
@@ -24,7 +24,7 @@ use crate::checkers::{Result, Violation, self_check};
 #[derive(Debug)]
 pub struct Twin {
     applier: Applier,
-    backlog: VecDeque<Work>,
+    backlog: WorkQueue,
     /// Dispatched jobs, of which the first `workers` count as running.
     jobs: VecDeque<Box<Job>>,
     slow_reads: VecDeque<Box<SlowRead>>,
@@ -70,7 +70,7 @@ impl Twin {
         let advance_probability = [0.5, 0.1][rng.random_range(0..2)];
         Self {
             applier: Applier::new(service, config),
-            backlog: VecDeque::new(),
+            backlog: WorkQueue::new(Overlap::Full),
             jobs: VecDeque::new(),
             slow_reads: VecDeque::new(),
             workers,
@@ -113,7 +113,7 @@ impl Twin {
     /// [`expect_packets`](Self::expect_packets) first. Fails if the twin has diverged so far.
     pub fn enqueue(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
         self.expected.digests.extend(digest);
-        self.backlog.push_back(work);
+        self.backlog.push(work);
 
         // Sometimes let work pile up into a batch.
         if self.rng.random_bool(self.advance_probability) {
@@ -129,7 +129,7 @@ impl Twin {
     /// send replies that the original didn't.
     pub fn enqueue_after_panic(&mut self, work: Work) {
         self.expected.early_packets.get_or_insert_default();
-        self.backlog.push_back(work);
+        self.backlog.push(work);
     }
 
     /// Drains the replies to requests that only the twin executed ahead of a panic. Call this after
@@ -261,29 +261,20 @@ impl Twin {
     /// Feeds the applier or steps its scheduler, and returns whether that made progress.
     fn step(&mut self) -> std::result::Result<bool, ApplyPanic> {
         let send = &mut |to, packet| self.expected.match_packet(to, packet);
-        self.applier.look_ahead(&self.backlog);
-        let route = self.applier.route(self.backlog.iter());
-        let work = match route {
-            Route::Wait => None,
-            _ => self.backlog.pop_front(),
-        };
-
-        match (route, work) {
-            (Route::Schedule(plan), Some(work)) => _ = self.applier.schedule(work, plan),
-            (Route::Split, Some(Work::Apply(bundle))) => {
-                let operations: Vec<_> = bundle.split().map(Work::Apply).collect();
-                for operation in operations.into_iter().rev() {
-                    self.backlog.push_front(operation);
-                }
+        match self.backlog.poll(&mut self.applier, send)? {
+            Step::Execute => {
+                // Replies to pulls aren't compared, so discard them.
+                let first = self.backlog.first();
+                let is_pull = first.is_some_and(|first| matches!(first.work, Work::Pull { .. }));
+                let send: &mut Transmit<'_> = if is_pull { &mut |_, _| () } else { send };
+                self.backlog
+                    .execute(&mut self.applier, send, &mut |_, _, _| true)?;
             }
-            // Replies to pulls aren't compared, so discard them.
-            (_, Some(pull @ Work::Pull { .. })) => _ = self.applier.handle(pull, &mut |_, _| ())?,
-            (_, Some(work)) => _ = self.applier.handle(work, send)?,
-            (_, None) => match self.applier.step(send)? {
-                Some(SchedulerAction::Dispatch(job)) => self.jobs.push_back(job),
-                Some(SchedulerAction::Read(read)) => self.slow_reads.push_back(read),
-                step => return Ok(step.is_some()),
-            },
+            Step::Scheduler(SchedulerAction::Dispatch(job)) => self.jobs.push_back(job),
+            Step::Scheduler(SchedulerAction::Read(read)) => self.slow_reads.push_back(read),
+            Step::Scheduler(_) | Step::Scheduled(..) | Step::Split => {}
+            Step::Idle => return Ok(false),
+            step => unreachable!("a twin has no snapshot store: {step:?}"),
         }
 
         Ok(true)

@@ -1,11 +1,12 @@
 //! Executes archived entries without a cluster.
 
-use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::admin::ConfirmedHash;
-use hovercraft_core::applier::{Applier, Committed, Effect, Part, Work};
+use hovercraft_core::applier::{
+    Applier, Committed, Completion, Effect, Overlap, Part, Step, Work, WorkQueue,
+};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::EntryKind;
@@ -289,13 +290,13 @@ impl Replay {
             found.ok().map(|position| header.hashes[position])
         };
 
-        let mut queue = VecDeque::with_capacity(records.len());
+        let mut queue = WorkQueue::new(Overlap::Pipeline);
         for (index, record) in (self.index() + 1..).zip(records) {
             let LogRecord { entry, body, .. } = record.clone();
             if let Some(bits) = header.skips.get(&index) {
-                queue.push_back(Work::Skip(index, Skip::from_bits(*bits)));
+                queue.push(Work::Skip(index, Skip::from_bits(*bits)));
             }
-            queue.push_back(Work::Apply(Committed {
+            queue.push(Work::Apply(Committed {
                 index,
                 entry,
                 body,
@@ -304,28 +305,15 @@ impl Replay {
                 part: Part::WHOLE,
             }));
             if hash_at(index).is_some() {
-                queue.push_back(Work::Digest);
+                queue.push(Work::Digest);
             }
         }
 
-        self.applier.prefetch(&queue);
-        loop {
-            self.applier.look_ahead(&queue);
-            match queue.pop_front() {
-                Some(Work::Apply(mut committed)) => {
-                    let is_complete = self.apply(&mut committed, observer)?;
-                    if is_complete {
-                        self.meta.index = committed.index;
-                        self.meta.term = segment.term_at(committed.index);
-                    } else {
-                        queue.push_front(Work::Apply(committed));
-                    }
-                }
-                Some(work) => {
-                    let result = self.applier.handle(work, &mut |_, _| {});
-                    _ = result.expect("only an entry halts the service");
-                }
-                None => return Ok(()),
+        queue.start_slice(&mut self.applier);
+        while let Ok(Step::Execute) = queue.poll(&mut self.applier, &mut |_, _| {}) {
+            if self.execute_first(&mut queue, observer)? == Completion::Applied {
+                self.meta.index = self.applier.applied();
+                self.meta.term = segment.term_at(self.meta.index);
             }
 
             if let Some(digest) = self.applier.take_digest() {
@@ -340,14 +328,12 @@ impl Replay {
                 self.verified = Some(digest.index);
             }
         }
+        assert!(queue.is_empty(), "replayed entries need no workers");
+        Ok(())
     }
 
-    /// Returns whether the entry is complete.
-    fn apply(
-        &mut self,
-        committed: &mut Committed,
-        observer: &mut dyn Observer,
-    ) -> Result<bool, ArchiveError> {
+    /// Updates what a snapshot says about the log, and returns the clock after `committed`.
+    fn prepare_for(&mut self, committed: &Committed) -> Result<LogClock, ArchiveError> {
         match committed.entry.kind {
             EntryKind::Settings => {
                 let next =
@@ -366,8 +352,18 @@ impl Replay {
             }
             _ => {}
         }
+        Ok(self.clock.after_entry(&committed.entry, &committed.body))
+    }
 
-        let clock = self.clock.after_entry(&committed.entry, &committed.body);
+    fn execute_first(
+        &mut self,
+        queue: &mut WorkQueue,
+        observer: &mut dyn Observer,
+    ) -> Result<Completion, ArchiveError> {
+        let clock = match queue.first().map(|first| &first.work) {
+            Some(Work::Apply(committed)) => self.prepare_for(committed)?,
+            _ => self.clock,
+        };
         let time = clock.time_of_day();
         let mut observe = |applier: &mut Applier, operation: &Committed, effect| {
             observer.executed(&Executed {
@@ -379,10 +375,10 @@ impl Replay {
             true
         };
 
-        match self.applier.apply(committed, &mut |_, _| {}, &mut observe) {
-            Ok(is_complete) => {
+        match queue.execute(&mut self.applier, &mut |_, _| {}, &mut observe) {
+            Ok(completion) => {
                 self.clock = clock;
-                Ok(is_complete)
+                Ok(completion)
             }
             Err(panic) => {
                 self.check_tables()?;

@@ -10,7 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplierConfig, ApplyPanic, Committed, Part, Work};
+use hovercraft_core::applier::{
+    Applier, ApplierConfig, ApplyPanic, Committed, Overlap, Part, SchedulerAction, Step, Work,
+    WorkQueue,
+};
 use hovercraft_core::client::{CallError, CallErrorKind, Executed, SubmitError};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::log::settings::MESSAGE_LEN_MAX;
@@ -464,16 +467,20 @@ impl Replica {
 
     /// Handles `work`, and stands in for the worker if it's a read on a view.
     fn run(&mut self, work: Work, send: &mut dyn FnMut(Address, Bytes)) -> Result<(), ApplyPanic> {
-        let mut next = Some(work);
-        while let Some(work) = next {
-            _ = self.applier.handle(work, send)?;
-            if let Some(mut read) = self.applier.take_slow_read() {
-                read.run();
-                self.applier.finish_slow_read(*read, send);
+        let applier = &mut self.applier;
+        let mut queue: WorkQueue = WorkQueue::new(Overlap::None);
+        queue.push(work);
+        loop {
+            match queue.poll(applier, send)? {
+                Step::Execute => _ = queue.execute(applier, send, &mut |_, _, _| true)?,
+                Step::Scheduler(SchedulerAction::Read(mut read)) => {
+                    read.run();
+                    applier.finish_slow_read(*read, send);
+                }
+                Step::Idle => return Ok(()),
+                step => unreachable!("an entry without overlap leads to {step:?}"),
             }
-            next = self.applier.take_waiting_read();
         }
-        Ok(())
     }
 
     fn exceeds_quota(&mut self) -> bool {

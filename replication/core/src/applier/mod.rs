@@ -18,6 +18,7 @@ mod health;
 mod local;
 mod numbering;
 mod pipeline;
+mod queue;
 mod reader;
 mod refusal;
 mod replicated;
@@ -71,6 +72,7 @@ use frozen::{Head, StoreVersion};
 use health::Health;
 pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply, Unavailable};
 use pipeline::Pipeline;
+pub use queue::{Completion, Overlap, Queued, Step, Tag, WorkQueue};
 pub use r2p2::wire::MESSAGE_COST;
 use reader::{Finished, Reader};
 pub use replicated::ApplyReport;
@@ -78,8 +80,8 @@ use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
 pub use running_reads::RunningReads;
 pub(crate) use running_reads::{QueuedRead, ReadName};
-use scheduler::{BorrowedApplier, NextAction, Retired, Scheduler, Started};
-pub use scheduler::{Job, Plan, Route, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
+use scheduler::{BorrowedApplier, NextAction, Plan, Retired, Route, Scheduler, Started};
+pub use scheduler::{Job, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
 pub use slow_reads::{SlowRead, VIEWS_PER_WORKER};
 pub use timer_run::TimerRun;
@@ -99,14 +101,8 @@ pub type ShouldContinue<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> boo
 /// The applier consumes the node's [`Work`] in order. It never blocks, reads a clock or opens a
 /// socket; outgoing packets go to the `send` argument of each call.
 ///
-/// A single-threaded driver only needs [`handle`](Self::handle), or [`apply`](Self::apply) to pause
-/// within an entry. A driver with worker threads repeats three steps:
-///
-/// - Ask [`route`](Self::route) what to do with the oldest work, and do it.
-/// - If there is no work or it must wait, call [`step`](Self::step). Once that returns `None`, only
-///   new work or a finished job can make progress.
-/// - Pass each finished job to [`complete`](Self::complete), and each finished read to
-///   [`finish_slow_read`](Self::finish_slow_read).
+/// Drivers feed it through a [`WorkQueue`]. A test may pass it single items with
+/// [`handle`](Self::handle).
 #[derive(Debug)]
 pub struct Applier {
     me: NodeId,
@@ -385,7 +381,7 @@ impl Applier {
     /// operations, which must be applied before any other work. A halted applier ignores the entry.
     ///
     /// Fails and panics like [`handle`](Self::handle).
-    pub fn apply(
+    fn apply(
         &mut self,
         committed: &mut Committed,
         send: &mut Transmit<'_>,
@@ -416,7 +412,7 @@ impl Applier {
     /// This is optional, and does nothing while earlier requests are in flight. The caller must
     /// then pass exactly that work to [`handle`](Self::handle), in order.
     #[inline]
-    pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
+    fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
         if self.pipeline.needs_refill(self.replicated.last_number()) && self.health.is_healthy() {
             self.pipeline.fill(
                 &mut upcoming.into_iter(),
@@ -426,8 +422,8 @@ impl Applier {
         }
     }
 
-    /// Whether the last [`prefetch`](Self::prefetch) found the tables [cold](ApplyReport::is_cold).
-    /// If so, the driver should prefetch all queued work.
+    /// Whether the tables were [cold](ApplyReport::is_cold) when the queue last checked.
+    #[inline]
     pub fn is_cold(&self) -> bool {
         self.is_cold
     }
@@ -449,7 +445,7 @@ impl Applier {
 
     /// Lets the service [prefetch](crate::StateMachine::prefetch) keys for `upcoming` requests if
     /// the tables are cold. Calling it is optional.
-    pub fn prefetch<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
+    fn prefetch<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
         self.is_cold = self.store().is_some_and(|store| store.is_cold());
         if !self.is_cold || !self.health.is_healthy() {
             return;
@@ -1291,20 +1287,25 @@ impl Applier {
         }
     }
 
-    /// Takes a read that has got its view, for a driver that doesn't call [`step`](Self::step).
+    /// Takes a read that has just got its view, before the queue yields it.
     pub fn take_slow_read(&mut self) -> Option<Box<SlowRead>> {
         self.slow_reads.take_ready()
     }
 
-    /// Takes a waiting read that may get a view now, for a driver that doesn't call
-    /// [`step`](Self::step). It must be passed to [`handle`](Self::handle) before any other work.
+    /// Takes a waiting read that may get a view now. It must be passed to [`handle`](Self::handle)
+    /// before any other work.
     pub fn take_waiting_read(&mut self) -> Option<Work> {
-        // In the middle of a bundle, or while workers are ahead, the state matches no log index.
-        if self.has_read_to_retry() && self.is_at_index() {
+        if self.can_retry_read() {
             self.slow_reads.take_retry()
         } else {
             None
         }
+    }
+
+    /// Whether a waiting read may get a view now, so that the queue executes it next.
+    pub fn can_retry_read(&self) -> bool {
+        // In the middle of a bundle, or while workers are ahead, the state matches no log index.
+        self.has_read_to_retry() && self.is_at_index()
     }
 
     #[inline]
@@ -1395,16 +1396,17 @@ impl Applier {
         effect
     }
 
-    /// Decides how to execute the first item in `upcoming`. Returns [`Route::Wait`] if there is
-    /// none.
+    /// Slow reads go first, or a steady stream of work would starve them.
     #[inline]
-    pub fn route<'a>(&mut self, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
-        let Some(work) = upcoming.next() else {
-            return Route::Wait;
-        };
-        // Slow reads go first, or a steady stream of work would starve them.
+    fn must_wait_for_reads(&self, work: &Work) -> bool {
         let continues_bundle = || matches!(work, Work::Apply(next) if next.part.position > 0);
-        if self.slow_reads.has_ready() || (self.has_read_to_retry() && !continues_bundle()) {
+        self.slow_reads.has_ready() || (self.has_read_to_retry() && !continues_bundle())
+    }
+
+    /// Decides how to execute `work`, which `upcoming` follows.
+    #[inline]
+    fn route<'a>(&mut self, work: &Work, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
+        if self.must_wait_for_reads(work) {
             return Route::Wait;
         }
         if self.scheduler.can_bypass(&mut self.replicated, work) {
@@ -1419,7 +1421,7 @@ impl Applier {
     ///
     /// Unless the work fails, `step` later yields the ticket exactly once, in
     /// [`SchedulerAction::Executed`] or in a job.
-    pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
+    fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
         let nat_address = match &work {
             Work::Apply(entry) => self.reply_writer.nat_address_for(entry.index),
             _ => None,
@@ -1428,19 +1430,8 @@ impl Applier {
             .push(self.replicated.sessions(), (work, plan), nat_address)
     }
 
-    /// Starts, executes or retires one slow read or scheduled work item, if any is ready.
-    ///
-    /// Fails like [`handle`](Self::handle), always with the first panic in log order.
-    pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<SchedulerAction>, ApplyPanic> {
-        if let Some(read) = self.take_slow_read() {
-            return Ok(Some(SchedulerAction::Read(read)));
-        }
-        if let Some(read) = self.take_waiting_read() {
-            return self
-                .handle(read, send)
-                .map(|_| Some(SchedulerAction::Retired));
-        }
-
+    /// Starts, executes or retires one scheduled work item, if any is ready.
+    fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<SchedulerAction>, ApplyPanic> {
         let (scheduler, mut borrowed) = self.split_for_scheduler();
         let Some(next) = scheduler.next_action(&mut borrowed) else {
             return Ok(None);

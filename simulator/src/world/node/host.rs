@@ -896,10 +896,8 @@ impl Host {
                             .take_delay(StorageStep::Install),
                         _ => Duration::ZERO,
                     };
-                    if let Some(work) =
-                        process.enqueue(now, work, self.settings.service_time, delay)
-                    {
-                        process.apply(now, work, self.volume.snapshot_store(), checkers, drained);
+                    if process.enqueue(now, work, self.settings.service_time, delay) {
+                        process.apply(now, self.volume.snapshot_store(), checkers, drained);
                     }
                 }
                 Output::SnapshotStore(work) => {

@@ -3,8 +3,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Applier, ApplyPanic, ApplyReport, Committed, DirectRead, Effect, ExecutedReads, LocalReply,
-    RestoreError, SLICE, SlowRead, StateDigest, Work,
+    Applier, ApplyPanic, ApplyReport, Committed, Completion, DirectRead, Effect, ExecutedReads,
+    LocalReply, RestoreError, SLICE, SlowRead, StateDigest, Step, Work,
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::{LocalRead, StopReason};
@@ -16,7 +16,7 @@ use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
 use rand::RngExt;
 
-use super::service_thread::{QueuedWork, ServiceThread, Stride};
+use super::service_thread::{Pace, ServiceThread, Stride};
 use crate::addresses::PEER_PORT;
 use crate::bundles;
 use crate::checkers::local_reads::LocalReads;
@@ -32,19 +32,10 @@ use crate::world::datagram::Datagram;
 use crate::world::record::tally::{self, CounterTotals};
 use crate::world::storage::snapshot_store::{Job, SnapshotStore};
 
-/// The result of executing one stride of work.
-#[derive(Default)]
-struct StrideResult {
-    /// The unexecuted part of a bundle.
-    remainder: Option<Work>,
-    /// Whether the service executed a write or a non-local read, which takes service time.
-    has_executed_request: bool,
-}
-
 /// The outcome of [`Process::apply_and_check`].
 struct Applied {
-    /// `Ok(true)` if the work is complete, or `Ok(false)` if part of a bundle remains.
-    result: Result<bool, ApplyPanic>,
+    result: Result<Completion, ApplyPanic>,
+    /// Whether the service executed a write or a non-local read, which takes service time.
     has_executed_request: bool,
 }
 
@@ -153,7 +144,7 @@ impl Process {
             owed_replies: None,
             node,
             applier,
-            thread: ServiceThread::default(),
+            thread: ServiceThread::new(),
             slow_reads: Vec::new(),
             slow_read_time: Duration::ZERO,
             batch_started_at: Instant::ZERO,
@@ -351,13 +342,14 @@ impl Process {
         output
     }
 
+    /// Queues `work`, and returns whether the caller must [`apply`](Self::apply) it at once.
     pub(super) fn enqueue(
         &mut self,
         now: Instant,
         work: Work,
         service_time: Duration,
         delay: Duration,
-    ) -> Option<Work> {
+    ) -> bool {
         if self.thread.is_idle() {
             self.batch_started_at = now;
         }
@@ -389,15 +381,14 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
     ) {
-        while let Some((QueuedWork { work, pace }, due)) = self.thread.pop(now) {
+        while let Some(pace) = self.thread.first_pace()
+            && let due = self.thread.next_finish_at()
+            && due <= now
+        {
             let fired_before = self.applier.counters().timers_fired;
-            let step = self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
-            if let Some(work) = step.remainder {
-                self.thread
-                    .requeue_front(QueuedWork { work, pace }, self.node.me().node());
-            }
+            let has_executed_request = self.step(now, snapshot_store, checkers, drained);
             self.thread.skip_withdrawn(self.node.running_reads());
-            if step.has_executed_request {
+            if has_executed_request {
                 self.thread.set_busy_until(due);
             }
 
@@ -409,15 +400,16 @@ impl Process {
                 self.applier.record_tick_duration(duration);
                 self.thread.set_busy_until(due + duration);
             }
-            self.advance_slow_reads(now, checkers, drained);
+            self.advance_slow_reads(now, snapshot_store, checkers, drained);
         }
-        self.advance_slow_reads(now, checkers, drained);
+        self.advance_slow_reads(now, snapshot_store, checkers, drained);
     }
 
     /// Finishes the reads on views that are due, and retries those that wait for a view.
     fn advance_slow_reads(
         &mut self,
         now: Instant,
+        snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
     ) {
@@ -425,8 +417,8 @@ impl Process {
             if let Some(due) = self.slow_reads.iter().position(|read| read.ends_at <= now) {
                 let read = self.slow_reads.remove(due);
                 self.finish_slow_read(now, read, drained);
-            } else if let Some(work) = self.applier.take_waiting_read() {
-                self.run_service(now, work, Stride::Bundle, checkers, drained);
+            } else if self.applier.can_retry_read() {
+                self.step(now, snapshot_store, checkers, drained);
             } else {
                 break;
             }
@@ -518,69 +510,97 @@ impl Process {
         drained.record_verdict(restored_verdict.and(twin_verdict).and(owed_verdict));
     }
 
-    /// Executes and checks `work`.
+    /// Executes and checks all queued work.
     ///
     /// Replies to a bundle are held until [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
         now: Instant,
-        work: Work,
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
     ) {
-        let mut remainder = Some(work);
-        while let Some(work) = remainder {
-            let step = self.execute(now, work, Stride::Bundle, snapshot_store, checkers, drained);
-            remainder = step.remainder;
+        while !self.thread.is_idle() {
+            self.step(now, snapshot_store, checkers, drained);
         }
     }
 
-    /// Executes one `stride` of `work`. A halted applier only rejects reads, and one without a
-    /// state does nothing.
-    fn execute(
+    /// Takes one step of the applier's loop, and returns whether that took service time. An applier
+    /// without a state does nothing.
+    fn step(
         &mut self,
         now: Instant,
-        work: Work,
-        stride: Stride,
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
-    ) -> StrideResult {
-        if self.has_unflushed_replies
-            && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_))
-        {
+    ) -> bool {
+        let queue = self.thread.queue();
+        if self.has_lost_state {
+            queue.pop();
+            return false;
+        }
+
+        queue.start_slice(&mut self.applier);
+        let step = queue.poll(&mut self.applier, &mut |_, _| ());
+        let step = step.expect("only scheduled work fails in a poll");
+        if self.has_unflushed_replies && !matches!(step, Step::Execute) {
             self.flush(now, drained);
         }
 
-        match work {
-            _ if self.has_lost_state => {}
-            Work::Install(info) => {
+        match step {
+            Step::Execute => {
+                let first = self.thread.queue().first().expect("there is work");
+                let work = first.work.clone();
+                if work == Work::Reset {
+                    self.reset(now, checkers, drained);
+                } else if self.applier.halted().is_some() {
+                    self.execute_while_halted(now, work, checkers, drained);
+                } else {
+                    return self.run_service(now, work, checkers, drained);
+                }
+            }
+            Step::Install(info) => {
                 drained.record_verdict(self.install_snapshot(now, info, snapshot_store, checkers));
                 // This fails the local reads that were waiting for a view.
                 self.report_local_reads(now, false, drained);
             }
-            Work::Reset => {
-                drained.record_verdict(self.reset(checkers));
-                self.report_local_reads(now, false, drained);
+            Step::Snapshot(wanted) => {
+                self.take_snapshot(&wanted, snapshot_store, checkers, drained)
             }
-            Work::Snapshot(_) if self.applier.halted().is_some() => {
+            Step::SnapshotSkipped => {
                 self.node
                     .handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
             }
-            Work::Query(_) | Work::LocalRead { .. } if self.applier.halted().is_some() => {
-                self.applier
-                    .handle(work, &mut |_, _| ())
-                    .expect("a halted applier executes nothing");
-                self.finish_local_reads(now, drained);
-            }
-            _ if self.applier.halted().is_some() => self.feed_twin_past_panic(work, checkers),
-            Work::Snapshot(ref wanted) => {
-                self.take_snapshot(wanted, snapshot_store, checkers, drained)
-            }
-            work => return self.run_service(now, work, stride, checkers, drained),
+            step => unreachable!("due work without overlap leads to {step:?}"),
         }
-        StrideResult::default()
+        false
+    }
+
+    /// Executes work that runs no operation. Returns whether that has changed the halt.
+    fn execute_unchecked(&mut self) -> bool {
+        let halt_before = self.applier.halt();
+        let queue = self.thread.queue();
+        queue
+            .execute(&mut self.applier, &mut |_, _| (), &mut |_, _, _| true)
+            .expect("the work runs no operation");
+        self.node.handle_halted(self.applier.halt());
+        self.applier.halt() != halt_before
+    }
+
+    fn execute_while_halted(
+        &mut self,
+        now: Instant,
+        work: Work,
+        checkers: &mut Checkers,
+        drained: &mut DrainedOutputs,
+    ) {
+        let has_halt_changed = self.execute_unchecked();
+        self.report_local_reads(now, false, drained);
+        if !has_halt_changed {
+            self.feed_twin_past_panic(work, checkers);
+        } else if let Some(twin) = &mut self.twin {
+            drained.record_verdict(twin.enqueue(work, None));
+        }
     }
 
     fn take_snapshot(
@@ -614,62 +634,51 @@ impl Process {
         drained.snapshot_job_duration = drained.snapshot_job_duration.or(duration);
     }
 
-    /// Executes work that may call the service, handling storage errors and panics.
+    /// Executes one stride of `work`, which is first in the queue, and handles storage errors and
+    /// panics. Returns whether it took service time.
     fn run_service(
         &mut self,
         now: Instant,
-        mut work: Work,
-        stride: Stride,
+        work: Work,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
-    ) -> StrideResult {
-        let is_bundled = is_from_bundle(&work);
-        self.applier.prefetch([&work]);
+    ) -> bool {
         self.slice = self.applier.slice(&work);
         let Applied {
             result,
             has_executed_request,
-        } = self.apply_and_check(now, &mut work, stride, checkers, drained);
-        let mut step = StrideResult {
-            remainder: None,
-            has_executed_request,
-        };
+        } = self.apply_and_check(now, &work, checkers, drained);
 
         if let Some(store) = self.applier.store()
             && let Err(error) = store.check()
         {
             self.lose_state(error);
-            return step;
+            return has_executed_request;
         }
-        self.finish_local_reads(now, drained);
+        self.report_local_reads(now, self.applier.halted().is_none(), drained);
 
         if result.is_err() && self.may_halt {
             self.desync_restored();
             self.flush(now, drained);
             self.feed_twin_past_panic(work, checkers);
             self.node.handle_halted(self.applier.halt());
-            return step;
+            return has_executed_request;
         }
 
         self.has_unflushed_replies = true;
-        if !is_bundled {
+        if !is_from_bundle(&work) {
             self.flush(now, drained);
         }
-        let is_complete = result.expect("simulated services do not panic");
-        if !is_complete {
-            step.remainder = Some(work);
+        if result.expect("simulated services do not panic") == Completion::Paused {
+            self.thread.pace_remainder(self.node.me().node());
         }
-        step
+        has_executed_request
     }
 
     fn desync_restored(&mut self) {
         if let Some(restored) = &mut self.restored {
             restored.stop_following();
         }
-    }
-
-    fn finish_local_reads(&mut self, now: Instant, drained: &mut DrainedOutputs) {
-        self.report_local_reads(now, self.applier.halted().is_none(), drained);
     }
 
     fn report_local_reads(
@@ -701,14 +710,14 @@ impl Process {
     fn apply_and_check(
         &mut self,
         now: Instant,
-        work: &mut Work,
-        stride: Stride,
+        work: &Work,
         checkers: &mut Checkers,
         drained: &mut DrainedOutputs,
     ) -> Applied {
         let Self {
             node,
             applier,
+            thread,
             twin_queue: for_twin,
             twin,
             restored,
@@ -841,25 +850,18 @@ impl Process {
             true
         };
 
-        let result = if let Work::Apply(committed) = work {
-            let mut should_continue =
-                |applier: &mut Applier, operation: &Committed, effect: Effect| {
-                    let is_healthy = check(applier, Work::Apply(operation.clone()), effect);
-                    is_healthy && stride == Stride::Bundle
-                };
-            applier.apply(committed, send, &mut should_continue)
-        } else {
-            match applier.handle(work.clone(), send) {
-                Ok(effect) => {
-                    check(applier, work.clone(), effect);
-                    Ok(true)
-                }
-                Err(panic) => Err(panic),
-            }
+        let stride = thread.first_pace().map_or(Stride::Bundle, Pace::stride);
+        let mut should_continue = |applier: &mut Applier, operation: &Committed, effect: Effect| {
+            let is_healthy = check(applier, Work::Apply(operation.clone()), effect);
+            is_healthy && stride == Stride::Bundle
         };
+        let result = thread.queue().execute(applier, send, &mut should_continue);
+        if let Ok(Completion::Handled(effect)) = result {
+            check(applier, work.clone(), effect);
+        }
 
         // Merge a completed bundle's operations back together for the twin.
-        if result == Ok(true) && for_twin.len() > twin_queue_start + 1 {
+        if result == Ok(Completion::Applied) && for_twin.len() > twin_queue_start + 1 {
             let bundle = TwinWork {
                 work: work.clone(),
                 digest: None,
@@ -906,21 +908,20 @@ impl Process {
     }
 
     /// Resets the applier after an operator has skipped an entry.
-    fn reset(&mut self, checkers: &mut Checkers) -> checkers::Result {
-        self.drain_twin(checkers)?;
-        self.applier
-            .handle(Work::Reset, &mut |_, _| ())
-            .expect("a reset executes no entry");
-        self.node.handle_halted(self.applier.halt());
+    fn reset(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut DrainedOutputs) {
+        if self.has_unflushed_replies {
+            self.flush(now, drained);
+        }
+        drained.record_verdict(self.drain_twin(checkers));
+        self.execute_unchecked();
         self.desync_restored();
         checkers.on_replay_from_start(self.node.me().node());
 
-        let Some(twin) = &mut self.twin else {
-            return Ok(());
-        };
-        let followed = twin.enqueue(Work::Reset, None);
-        let caught_up = twin.catch_up(&self.applier);
-        followed.and(caught_up)
+        if let Some(twin) = &mut self.twin {
+            drained.record_verdict(twin.enqueue(Work::Reset, None));
+            drained.record_verdict(twin.catch_up(&self.applier));
+        }
+        self.report_local_reads(now, false, drained);
     }
 
     fn install_snapshot(
@@ -968,7 +969,7 @@ impl Process {
             twin.install_state(&self.applier);
         }
         let install_verdict = checkers.check_installed(&self.node, info.index, &self.applier);
-        self.node.handle_halted(None);
+        self.node.handle_halted(self.applier.halt());
         self.node
             .handle_snapshot_store(now, SnapshotStoreEvent::Installed(info));
         twin_verdict.and(install_verdict)

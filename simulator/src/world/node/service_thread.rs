@@ -1,15 +1,14 @@
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::applier::{RunningReads, Work};
+use hovercraft_core::applier::{Overlap, Queued, RunningReads, Tag, Work, WorkQueue};
 use hovercraft_core::log::entry::RequestHead;
 use r2p2::Instant;
 
 /// The applier's work queue, timed by the node's clock.
-#[derive(Default)]
 pub(super) struct ServiceThread {
-    queue: VecDeque<QueuedWork>,
+    /// Work without a pace is executed as soon as it is queued.
+    queue: WorkQueue<Pace>,
     /// When the service finished its last request.
     idle_since: Instant,
     /// Extra time for each read. A change also affects the read that is running.
@@ -17,12 +16,7 @@ pub(super) struct ServiceThread {
     hangs: bool,
 }
 
-pub(super) struct QueuedWork {
-    pub(super) work: Work,
-    pub(super) pace: Pace,
-}
-
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     arrived_at: Instant,
     service_time: Duration,
@@ -41,6 +35,8 @@ pub(super) enum Stride {
     Operation,
 }
 
+impl Tag for Pace {}
+
 impl Pace {
     pub(super) fn service_time(self) -> Duration {
         self.service_time
@@ -56,7 +52,21 @@ impl Pace {
 }
 
 impl ServiceThread {
-    /// Queues work that takes `service_time` per request plus `delay`, or returns it if it can be
+    pub(super) fn new() -> Self {
+        Self {
+            // The checkers inspect the state after each operation. Overlap is left to the twin.
+            queue: WorkQueue::new(Overlap::None),
+            idle_since: Instant::ZERO,
+            read_time: Duration::ZERO,
+            hangs: false,
+        }
+    }
+
+    pub(super) fn queue(&mut self) -> &mut WorkQueue<Pace> {
+        &mut self.queue
+    }
+
+    /// Queues work that takes `service_time` per request plus `delay`. Returns whether it must be
     /// executed immediately.
     pub(super) fn push(
         &mut self,
@@ -65,12 +75,13 @@ impl ServiceThread {
         me: NodeId,
         service_time: Duration,
         delay: Duration,
-    ) -> Option<Work> {
+    ) -> bool {
         let has_slow_reads = !self.read_time.is_zero();
         let is_slow_read = has_slow_reads && read_of(&work, me).is_some();
         let is_instant = service_time.is_zero() && delay.is_zero() && !is_slow_read;
         if is_instant && !self.hangs && self.queue.is_empty() {
-            return Some(work);
+            self.queue.push(work);
+            return true;
         }
 
         let duration = if is_request(&work, me) {
@@ -85,18 +96,27 @@ impl ServiceThread {
             read: read_of(&work, me),
             has_slow_reads,
         };
-        self.queue.push_back(QueuedWork { work, pace });
-        None
+        self.queue.push(Queued {
+            work,
+            tag: Some(pace),
+        });
+        false
     }
 
-    pub(super) fn requeue_front(&mut self, mut rest: QueuedWork, me: NodeId) {
-        rest.pace.duration = if is_request(&rest.work, me) {
-            rest.pace.service_time
-        } else {
-            Duration::ZERO
-        };
-        rest.pace.read = read_of(&rest.work, me);
-        self.queue.push_front(rest);
+    /// Times the next operation of the bundle that has just paused.
+    pub(super) fn pace_remainder(&mut self, me: NodeId) {
+        if let Some(Queued {
+            work,
+            tag: Some(pace),
+        }) = self.queue.first_mut()
+        {
+            pace.duration = if is_request(work, me) {
+                pace.service_time
+            } else {
+                Duration::ZERO
+            };
+            pace.read = read_of(work, me);
+        }
     }
 
     pub(super) fn set_read_time(&mut self, time: Duration) {
@@ -109,16 +129,19 @@ impl ServiceThread {
 
     /// The read whose time is passing. The applier gets it only at the end of that time.
     pub(super) fn running_read(&self) -> Option<&RequestHead> {
-        self.queue.front()?.pace.read.as_ref()
+        self.queue.first()?.tag.as_ref()?.read.as_ref()
     }
 
     /// Lets the next operation take no time if it is a withdrawn read.
     pub(super) fn skip_withdrawn(&mut self, reads: &RunningReads) {
-        if let Some(next) = self.queue.front_mut()
-            && reads.will_skip(&next.work)
+        if let Some(Queued {
+            work,
+            tag: Some(pace),
+        }) = self.queue.first_mut()
+            && reads.will_skip(work)
         {
-            next.pace.duration = Duration::ZERO;
-            next.pace.read = None;
+            pace.duration = Duration::ZERO;
+            pace.read = None;
         }
     }
 
@@ -127,24 +150,20 @@ impl ServiceThread {
     }
 
     pub(super) fn next_finish_at(&self) -> Instant {
-        let Some(oldest) = self.queue.front().filter(|_| !self.hangs) else {
+        let Some(oldest) = self.first_pace().filter(|_| !self.hangs) else {
             return Instant::FAR_FUTURE;
         };
-        let started_at = self.idle_since.max(oldest.pace.arrived_at);
-        let read_time = if oldest.pace.read.is_some() {
+        let started_at = self.idle_since.max(oldest.arrived_at);
+        let read_time = if oldest.read.is_some() {
             self.read_time
         } else {
             Duration::ZERO
         };
-        started_at + oldest.pace.duration + read_time
+        started_at + oldest.duration + read_time
     }
 
-    pub(super) fn pop(&mut self, now: Instant) -> Option<(QueuedWork, Instant)> {
-        let due = self.next_finish_at();
-        if due > now {
-            return None;
-        }
-        Some((self.queue.pop_front()?, due))
+    pub(super) fn first_pace(&self) -> Option<Pace> {
+        self.queue.first()?.tag
     }
 
     /// Records that the service was busy until `at`. Not for duplicates, which never reach the

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Applier, ApplierConfig, Committed, Job, Part, Route, SchedulerAction, SlowRead, Work, poll_time,
+    Applier, ApplierConfig, Committed, Job, Overlap, Part, SchedulerAction, SlowRead, Step, Work,
+    WorkQueue, poll_time,
 };
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Bytewise, Needs, Parallel, ParallelMachine};
@@ -136,12 +137,13 @@ impl Model {
             applier: Applier::new(Parallel::<Timed, Bytewise>::default(), config),
             arrivals: (0..count).map(arrive).collect(),
             arrived: 0,
-            backlog: VecDeque::from([entry(1, None)]),
+            backlog: WorkQueue::new(Overlap::Full),
             now: Instant::ZERO,
             free_at: vec![Instant::ZERO; self.workers],
             running: VecDeque::new(),
             answered: Vec::new(),
         };
+        run.backlog.push(entry(1, None));
 
         let mut samples = Vec::with_capacity(count);
         while samples.len() < count {
@@ -186,7 +188,7 @@ struct Run {
     applier: Applier,
     arrivals: Vec<Arrival>,
     arrived: usize,
-    backlog: VecDeque<Work>,
+    backlog: WorkQueue,
     /// The apply thread's clock.
     now: Instant,
     /// When each worker finishes its last job.
@@ -198,43 +200,37 @@ struct Run {
 }
 
 impl Run {
-    /// Runs one step of the apply thread, with the real runtime's priorities.
+    /// Runs one step of the apply thread.
     fn turn(&mut self) {
         while self.next_arrival().is_some_and(|at| at <= self.now) {
             let operation = self.arrivals[self.arrived].operation;
             self.backlog
-                .push_back(entry(FIRST + self.arrived as u64, Some(operation)));
+                .push(entry(FIRST + self.arrived as u64, Some(operation)));
             self.arrived += 1;
         }
 
         let send = &mut |_, packet: Bytes| self.answered.extend(number_in(&packet));
-        let route = self.applier.route(self.backlog.iter());
-        let work = match route {
-            Route::Wait => None,
-            _ => self.backlog.pop_front(),
-        };
-        match (route, work) {
-            (Route::Schedule(plan), Some(work)) => {
-                self.now += self.costs.entry + self.costs.dispatch;
-                self.applier.schedule(work, plan);
-            }
-            (_, Some(work)) => {
-                if let Work::Apply(committed) = &work {
+        let step = self.backlog.poll(&mut self.applier, send);
+        match step.expect("the service does not panic") {
+            Step::Scheduled(..) => self.now += self.costs.entry + self.costs.dispatch,
+            Step::Execute => {
+                if let Some(Work::Apply(committed)) = self.backlog.first().map(|it| &it.work) {
                     self.now += self.costs.entry + Timed::cost(&committed.body);
                 }
-                self.applier
-                    .handle(work, send)
+                self.backlog
+                    .execute(&mut self.applier, send, &mut |_, _, _| true)
                     .expect("the service does not panic");
             }
-            (_, None) => match self.applier.step(send).expect("the service does not panic") {
-                Some(SchedulerAction::Dispatch(job)) => self.dispatch(job.cost(), Task::Job(job)),
-                Some(SchedulerAction::Read(read)) => {
+            Step::Scheduler(action) => match action {
+                SchedulerAction::Dispatch(job) => self.dispatch(job.cost(), Task::Job(job)),
+                SchedulerAction::Read(read) => {
                     self.dispatch(Timed::cost(&read.body()), Task::Read(read))
                 }
-                Some(SchedulerAction::Executed(_, cost)) => self.now += cost,
-                Some(SchedulerAction::Retired) => {}
-                None => self.wait(),
+                SchedulerAction::Executed(_, cost) => self.now += cost,
+                SchedulerAction::Retired => {}
             },
+            Step::Idle => self.wait(),
+            step => unreachable!("the model has no bundles or snapshots: {step:?}"),
         }
     }
 

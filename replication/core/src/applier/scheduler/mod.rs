@@ -68,9 +68,9 @@ pub const fn poll_time(workers: usize) -> Duration {
 
 const LOOKAHEAD: usize = 8;
 
-/// What the driver should do with its oldest pending work.
+/// What the queue should do with its oldest work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Route {
+pub(super) enum Route {
     /// Pass it to `handle`, as if there were no workers.
     Now,
     /// Pass it to `schedule`, with this plan.
@@ -83,7 +83,7 @@ pub enum Route {
 
 /// The partitions that a work item accesses, and its estimated execution time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Plan {
+pub(super) struct Plan {
     claim: Claim,
     cost: Duration,
 }
@@ -97,7 +97,7 @@ pub enum SchedulerAction {
     Read(Box<SlowRead>),
     /// The work with this ticket and estimated cost ran on the calling thread.
     Executed(Ticket, Duration),
-    /// The results of a job were recorded in log order, or a waiting read was retried.
+    /// The results of a job were recorded in log order.
     Retired,
 }
 

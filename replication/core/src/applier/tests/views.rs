@@ -290,25 +290,22 @@ impl Driven {
     }
 
     fn handle(&mut self, work: Work) {
-        assert_eq!(
-            self.applier.route([&work].into_iter()),
-            Route::Now,
-            "no work waits for a read"
-        );
-        _ = self.applier.handle(work, &mut |_, _| ());
-        self.start_reads();
+        self.run(Some(work));
     }
 
-    fn start_reads(&mut self) {
-        while let Some(step) = self
-            .applier
-            .step(&mut |_, _| panic!("a read ran without a view"))
-            .unwrap()
-        {
-            if let SchedulerAction::Read(read) = step {
-                self.running.push_back(read);
+    fn run(&mut self, work: Option<Work>) {
+        let mut queue: WorkQueue = WorkQueue::new(Overlap::Full);
+        let is_new = work.is_some();
+        queue.append(Vec::from_iter(work.map(Queued::from)));
+        let send = &mut |_, _| assert!(is_new, "a read ran without a view");
+        loop {
+            match queue.poll(&mut self.applier, send).unwrap() {
+                Step::Execute => _ = queue.execute(&mut self.applier, send, &mut |_, _, _| true),
+                Step::Scheduler(SchedulerAction::Read(read)) => self.running.push_back(read),
+                _ => break,
             }
         }
+        assert!(queue.is_empty(), "no work waits for a read");
         assert_eq!(self.applier.check(), Ok(()));
     }
 
@@ -319,7 +316,7 @@ impl Driven {
         let mut packets = Vec::new();
         let mut send = |to, packet: Bytes| packets.push(receive(1, to, &packet));
         self.applier.finish_slow_read(*read, &mut send);
-        self.start_reads();
+        self.run(None);
         packets
     }
 

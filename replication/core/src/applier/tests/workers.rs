@@ -34,8 +34,9 @@ fn only_independent_requests_overtake_a_long_write() {
         (node.applier.applied(), node.applier.state_hash()),
         (0, None)
     );
-    assert_eq!(node.applier.route([&Work::Digest].into_iter()), Route::Wait);
+    assert!(!node.push(Work::Digest));
     node.finish(0);
+    assert_eq!(node.applier.take_digest().unwrap().index, 3);
     assert_eq!(node.answers, ["xy", "ab", "abc"]);
     assert!(node.applier.applied() == 3 && node.applier.is_idle());
     assert_eq!(counted(&node.applier, "request"), [3, 0, 3, 0]);
@@ -62,12 +63,22 @@ fn the_window_at_the_limit_and_one_past_it() {
     assert!(node.offer("set ab") && (1..WINDOW_MAX).all(|_| node.offer("append xy")));
     assert!(!node.offer("append xy") && node.applier.counters().waits_for_full_window == 1);
     node.finish(0);
-    assert!(node.offer("append xy"));
+    assert!(node.queue.is_empty());
+}
+
+#[test]
+fn without_overlap_a_long_write_is_executed_in_its_turn() {
+    let mut node = Driven::new();
+    node.queue = WorkQueue::new(Overlap::None);
+    assert!(node.offer("set ab") && node.offer("append xy"));
+    assert_eq!(node.answers, ["ab", "xy"]);
+    assert!(node.applier.applied() == 2 && node.jobs.is_empty());
 }
 
 /// An applier whose jobs finish only when the test says so.
 struct Driven {
     applier: Applier,
+    queue: WorkQueue,
     group: Group,
     jobs: std::collections::VecDeque<Box<Job>>,
     read: Option<Box<SlowRead>>,
@@ -85,6 +96,7 @@ impl Driven {
         );
         Self {
             applier,
+            queue: WorkQueue::new(Overlap::Full),
             group: Group::new(),
             jobs: Default::default(),
             read: None,
@@ -103,20 +115,14 @@ impl Driven {
             replayed: false,
             part: Part::WHOLE,
         });
-        match self.applier.route([&work].into_iter()) {
-            Route::Wait => return false,
-            Route::Split => unreachable!("these tests have no bundles"),
-            Route::Schedule(plan) => _ = self.applier.schedule(work, plan),
-            Route::Now => {
-                _ = self
-                    .applier
-                    .handle(work, &mut collect(&mut self.answers))
-                    .unwrap()
-            }
-        }
         self.group.index += 1;
+        self.push(work)
+    }
+
+    fn push(&mut self, work: Work) -> bool {
+        self.queue.push(work);
         self.run_until_blocked();
-        true
+        self.queue.is_empty()
     }
 
     fn finish(&mut self, position: usize) {
@@ -127,11 +133,19 @@ impl Driven {
     }
 
     fn run_until_blocked(&mut self) {
-        while let Some(step) = self.applier.step(&mut collect(&mut self.answers)).unwrap() {
-            match step {
-                SchedulerAction::Dispatch(job) => self.jobs.push_back(job),
-                SchedulerAction::Read(read) => self.read = Some(read),
-                SchedulerAction::Executed(..) | SchedulerAction::Retired => {}
+        let send = &mut collect(&mut self.answers);
+        loop {
+            match self.queue.poll(&mut self.applier, send).unwrap() {
+                Step::Execute => {
+                    let result = self
+                        .queue
+                        .execute(&mut self.applier, send, &mut |_, _, _| true);
+                    result.unwrap();
+                }
+                Step::Scheduler(SchedulerAction::Dispatch(job)) => self.jobs.push_back(job),
+                Step::Scheduler(SchedulerAction::Read(read)) => self.read = Some(read),
+                Step::Idle => return,
+                _ => {}
             }
             assert_eq!(self.applier.check(), Ok(()));
         }

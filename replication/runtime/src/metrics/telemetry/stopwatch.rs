@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Call, Committed, DirectRead, Work};
+use hovercraft_core::applier::{Call, Committed, DirectRead, Tag, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::EntryKind;
@@ -52,10 +52,12 @@ impl StageTimes {
     pub(crate) fn exclude(&mut self, count: u64) {
         self.operations = self.operations.saturating_sub(count as u8);
     }
+}
 
-    /// Returns the times for one operation of a bundle. Only the last is traced, because they all
-    /// share the log index that identifies a trace.
-    pub(crate) fn of_operation(self, is_last: bool) -> Self {
+impl Tag for StageTimes {
+    /// Only the last operation is traced, because they all share the log index that identifies a
+    /// trace.
+    fn of_operation(self, is_last: bool) -> Self {
         Self {
             operations: 1,
             is_traced: self.is_traced && is_last,

@@ -487,8 +487,8 @@ impl Group {
                 }
                 Output::Client { to, packet } => process.client_batch().push(REQUESTS, to, packet),
                 Output::Apply(work) => {
-                    let stage_times = self.stopwatch.stage_times(now, &self.node, &work);
-                    self.execution.push(Job { work, stage_times });
+                    let tag = self.stopwatch.stage_times(now, &self.node, &work);
+                    self.execution.push(Job { work, tag });
                 }
                 Output::SnapshotStore(work) => self.snapshot_store.push(work),
                 Output::Admin(request) => {

@@ -4,46 +4,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use hovercraft_core::applier::{Applier, RestoreError, Route, SLICE, Work};
+use hovercraft_core::applier::{Applier, RestoreError, SLICE};
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
-use r2p2_udp::{Clock, TransmitBatch};
+use r2p2_udp::TransmitBatch;
 
+use super::runner::{Outcome, Runner};
 use super::workers::Workers;
-use super::{
-    ApplyProgress, Backlog, ExecutionSetup, Job, OnPanic, Report, execute_first, prefetch,
-    save_snapshot, split_first_bundle,
-};
-use crate::metrics::telemetry::Recorder;
+use super::{ApplyProgress, Backlog, ExecutionSetup, Job, Report};
 use crate::node::RunError;
-use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
 
 /// Limits how long the network thread executes before returning to I/O. A single operation may
 /// overrun it, as may a bundle of writes until the coarse clock ticks.
 ///
-/// A run normally lasts one [slice](Work::slice). If work is left over, the next run lasts as long
-/// as the I/O in between, up to this limit. Otherwise a node that is catching up would receive
+/// A run normally lasts one [slice](Applier::slice). If work is left over, the next run lasts as
+/// long as the I/O in between, up to this limit. Otherwise a node that is catching up would receive
 /// entries faster than it executes them.
 const RUN_TIME_MAX: Duration = Duration::from_millis(2);
 
 pub(super) struct Inline {
     applier: ApplierSlot,
     progress: Option<ApplyProgress>,
-    snapshot_store: SnapshotStoreHandle,
+    runner: Runner,
     local: LocalReplica,
-    clock: Clock,
-    on_panic: OnPanic,
     backlog: Backlog,
     /// When execution last paused with work left over.
     paused_at: Option<Instant>,
-    recorder: Recorder,
-    workers: Workers,
     /// Nothing can progress until new work arrives or a worker finishes.
     is_waiting: bool,
-    /// The number of jobs at the back of the backlog that haven't been prefetched.
-    unprefetched: usize,
 }
 
 enum ApplierSlot {
@@ -65,25 +55,21 @@ impl Inline {
             on_panic,
             recorder,
         } = setup;
+        let wake = Arc::new(move || waker.wake());
         Self {
-            workers: Workers::new(
-                node,
-                on_panic,
+            runner: Runner {
                 clock,
-                applier.workers(),
-                Arc::new(move || waker.wake()),
-            ),
+                on_panic,
+                recorder,
+                workers: Workers::new(node, clock, applier.workers(), wake),
+                snapshot_store,
+            },
             is_waiting: true,
-            unprefetched: 0,
             progress: None,
             applier: ApplierSlot::Ready(Box::new(applier)),
-            snapshot_store,
             local,
-            clock,
-            on_panic,
             backlog: Backlog::default(),
             paused_at: None,
-            recorder,
         }
     }
 
@@ -94,15 +80,14 @@ impl Inline {
         let ApplierSlot::Ready(applier) = &mut self.applier else {
             return Ok(false);
         };
-        if self.workers.collect(applier, replies, &mut self.recorder) {
+        if self.runner.collect(applier, replies) {
             self.is_waiting = false;
         }
         Ok(!self.is_waiting)
     }
 
     pub(super) fn append(&mut self, continuation: &mut Backlog) {
-        self.is_waiting &= continuation.is_empty();
-        self.unprefetched += continuation.jobs.len();
+        self.is_waiting &= continuation.jobs.is_empty();
         self.backlog.append(continuation);
     }
 
@@ -130,14 +115,13 @@ impl Inline {
 
     pub(super) fn push(&mut self, job: Job) {
         self.backlog.push(job);
-        self.unprefetched += 1;
         self.is_waiting = false;
     }
 
     /// Executes queued jobs until the time slice runs out or none can proceed, then collects their
     /// replies and progress.
     pub(super) fn run(&mut self, replies: &mut TransmitBatch) -> Result<(), RunError> {
-        let started_at = self.clock.now();
+        let started_at = self.runner.clock.now();
         // Run for at least as long as the I/O since the last pause took.
         let io_time = self.paused_at.map_or(Duration::ZERO, |paused_at| {
             started_at.since(paused_at).min(RUN_TIME_MAX)
@@ -146,50 +130,23 @@ impl Inline {
         let mut deadline = earliest_deadline.max(started_at + SLICE);
 
         let mut now = started_at;
-        let mut is_first = true;
-        self.recorder.start_lap(now);
+        let jobs = &mut self.backlog.jobs;
+        self.runner.recorder.start_lap(now);
+        if let ApplierSlot::Ready(applier) = &mut self.applier {
+            jobs.start_slice(applier);
+        }
         while now < deadline
             && let ApplierSlot::Ready(applier) = &mut self.applier
         {
-            let jobs = self.backlog.jobs_mut();
-            // A disk read takes longer than a slice, so warm tables need only one check per run.
-            let may_be_cold = std::mem::take(&mut is_first) && applier.store().is_some();
-            if may_be_cold || applier.is_cold() {
-                self.unprefetched = prefetch(applier, jobs, self.unprefetched);
-            }
-
-            match applier.route(jobs.iter().map(|job| &job.work)) {
-                Route::Now => {}
-                Route::Schedule(plan) => {
-                    self.workers.schedule_first(applier, jobs, plan);
-                    continue;
+            match self.runner.step(applier, jobs, replies, |_| started_at)? {
+                Outcome::Executed { now: at, slice } => {
+                    now = at;
+                    deadline = earliest_deadline.max(started_at + slice);
                 }
-                Route::Split => {
-                    split_first_bundle(jobs);
-                    continue;
-                }
-                Route::Wait => {
-                    self.is_waiting = applier.is_idle()
-                        || !self.workers.advance(applier, replies, &mut self.recorder)?;
-                    if self.is_waiting {
-                        break;
-                    }
-                    now = self.clock.now();
-                    self.recorder.end_lap(applier, now, &mut None);
-                    continue;
-                }
-            }
-
-            let work = &jobs[0].work;
-            deadline = earliest_deadline.max(started_at + applier.slice(work));
-            let mut stage_times = None;
-            match work {
-                Work::Snapshot(wanted) => {
-                    save_snapshot(applier, wanted, &self.snapshot_store);
-                    jobs.pop_front();
-                }
-                &Work::Install(info) => {
-                    jobs.pop_front();
+                Outcome::Advanced(at) => now = at,
+                Outcome::Queued => {}
+                Outcome::Install(info) => {
+                    applier.record_busy_time(now.since(started_at));
                     self.progress = Some(ApplyProgress {
                         halt: None,
                         ..ApplyProgress::take_from(applier, now)
@@ -198,41 +155,32 @@ impl Inline {
                     if let ApplierSlot::Ready(applier) =
                         std::mem::replace(&mut self.applier, placeholder)
                     {
-                        self.applier =
-                            ApplierSlot::Restoring(self.snapshot_store.install(info, *applier));
+                        let restored = self.runner.snapshot_store.install(info, *applier);
+                        self.applier = ApplierSlot::Restoring(restored);
                     }
                 }
-                _ => {
-                    applier.look_ahead(jobs.iter().map(|job| &job.work));
-                    let recorder = &mut self.recorder;
-                    match execute_first(applier, jobs, self.clock, started_at, replies, recorder) {
-                        Ok(times) => stage_times = times,
-                        Err(panic) => self.on_panic.handle(panic)?,
-                    }
+                Outcome::Idle => {
+                    self.is_waiting = true;
+                    break;
                 }
             }
-
-            now = self.clock.now();
-            if let ApplierSlot::Ready(applier) = &mut self.applier {
-                self.recorder.end_lap(applier, now, &mut stage_times);
-            }
-            self.recorder.record_executed(now, stage_times);
         }
 
-        let has_work_left = now >= deadline && !self.backlog.is_empty();
+        let has_work_left = now >= deadline && !self.backlog.jobs.is_empty();
         self.paused_at = has_work_left.then_some(now);
         if let ApplierSlot::Ready(applier) = &mut self.applier {
+            applier.record_busy_time(now.since(started_at));
             applier.flush(&mut |to, packet| replies.push(REQUESTS, to, packet));
             let mut progress = ApplyProgress::take_from(applier, now);
             if let Some(earlier) = self.progress.take() {
                 progress.merge_earlier(earlier);
             }
             self.progress = Some(progress);
-            self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
+            self.is_waiting |= self.backlog.jobs.is_empty() && applier.is_idle();
         }
 
         // After a failed table read the replies may be wrong, so they must not be sent.
-        if let Err(error) = self.snapshot_store.check_tables() {
+        if let Err(error) = self.runner.snapshot_store.check_tables() {
             replies.clear();
             return Err(StopReason::from(error).into());
         }
@@ -243,7 +191,7 @@ impl Inline {
     }
 
     pub(super) fn on_replies_sent(&mut self, now: Instant) {
-        self.recorder.record_replies_sent(now);
+        self.runner.recorder.record_replies_sent(now);
     }
 
     pub(super) fn take_progress(&mut self) -> Option<ApplyProgress> {
@@ -262,6 +210,6 @@ impl Inline {
         let ApplierSlot::Ready(applier) = &self.applier else {
             return None;
         };
-        Some(Report::collect(applier, &self.recorder))
+        Some(Report::collect(applier, &self.runner.recorder))
     }
 }

@@ -2,19 +2,15 @@
 
 mod inline;
 mod lending;
+mod runner;
 mod threaded;
 mod workers;
 
-use std::collections::VecDeque;
-
 use hovercraft_core::applier::{
-    Applier, ApplyPanic, ApplyReport, Committed, Effect, ExecutedReads, Halt, StateDigest, Work,
+    Applier, ApplyPanic, ApplyReport, ExecutedReads, Halt, Queued, StateDigest, WorkQueue,
 };
 use hovercraft_core::id::{LogIndex, NodeId};
-use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::Histogram;
-use hovercraft_core::snapshot::SnapshotRequest;
-use hovercraft_platform::machine::coarse_nanos;
 use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -31,126 +27,9 @@ use crate::metrics::{
 };
 use crate::node::RunError;
 use crate::node::local::LocalReplica;
-use crate::node::process::REQUESTS;
 
-#[derive(Debug)]
-pub(super) struct Job {
-    pub(super) work: Work,
-    /// Present if this node measures the operation's latency.
-    pub(super) stage_times: Option<StageTimes>,
-}
-
-/// Replaces the first job, which must be a bundle, with one job per operation.
-fn split_first_bundle(jobs: &mut VecDeque<Job>) {
-    let Some(Job {
-        work: Work::Apply(bundle),
-        stage_times,
-    }) = jobs.pop_front()
-    else {
-        unreachable!("only bundles are split")
-    };
-
-    let operations: Vec<_> = bundle.split().collect();
-    for operation in operations.into_iter().rev() {
-        let stage_times = stage_times.map(|whole| whole.of_operation(operation.part.is_last));
-        jobs.push_front(Job {
-            work: Work::Apply(operation),
-            stage_times,
-        });
-    }
-}
-
-/// Executes and removes the first job, which must not need the snapshot store.
-///
-/// Entries are executed in place, because moving one copies about 200 bytes. A bundle is
-/// interrupted when the [slice](Work::slice) that started at `started_at` runs out, and its
-/// remaining operations stay at the front of `jobs`.
-///
-/// Returns the stage times to record, unless the job was interrupted or the applier is halted.
-/// The caller must then [end the lap](Recorder::end_lap), which times the last operation.
-fn execute_first(
-    applier: &mut Applier,
-    jobs: &mut VecDeque<Job>,
-    clock: Clock,
-    started_at: Instant,
-    replies: &mut TransmitBatch,
-    recorder: &mut Recorder,
-) -> Result<Option<StageTimes>, ApplyPanic> {
-    let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
-    let slow_reads_before = slow_read_count(applier);
-    let Job { work, stage_times } = &mut jobs[0];
-    if applier.halted().is_some() {
-        *stage_times = None;
-    }
-    let Work::Apply(committed) = work else {
-        let mut job = jobs.pop_front().expect("the queue has a first job");
-        applier.handle(job.work, send)?;
-        exclude_slow_reads(&mut job.stage_times, applier, slow_reads_before);
-        return Ok(job.stage_times);
-    };
-
-    // Reading the precise clock would slow a small write by a tenth, so a bundle with writes
-    // watches the coarse clock instead. The operation during which that ticks is charged with the
-    // whole tick. This is right on average, and an operation that outlasts a tick is never missed.
-    // The choice must not depend on how long the operations take, or the totals would be biased.
-    let is_sampled = committed.count() > 1 && !committed.entry.read_only;
-    let mut last_tick = if is_sampled { coarse_nanos() } else { 0 };
-    let mut should_continue = |applier: &mut Applier, operation: &Committed, effect: Effect| {
-        let tick = if is_sampled { coarse_nanos() } else { 0 };
-        let has_ticked = tick != last_tick;
-        if has_ticked {
-            recorder.charge_call(applier, tick.saturating_sub(last_tick), stage_times);
-            last_tick = tick;
-        }
-
-        // Reads always check the precise clock, because slow ones must be answered in parts so that
-        // the client spreads them over the nodes.
-        let should_check_clock = has_ticked || effect == Effect::Queried;
-        if !should_check_clock || operation.part.is_last {
-            return true;
-        }
-        let now = clock.now();
-        if !is_sampled {
-            recorder.end_lap(applier, now, stage_times);
-        }
-        now < started_at + operation.slice()
-    };
-
-    let tick_started_at = (committed.entry.kind == EntryKind::Tick).then(|| clock.now());
-    let result = applier.apply(committed, send, &mut should_continue);
-    if is_sampled {
-        // Otherwise the end of the lap would charge the whole bundle to its last operation.
-        recorder.charge_call(applier, 0, stage_times);
-    }
-    exclude_slow_reads(stage_times, applier, slow_reads_before);
-    let stage_times = *stage_times;
-    match result {
-        Ok(false) => Ok(None),
-        Ok(true) => {
-            if let Some(at) = tick_started_at {
-                applier.record_tick_duration(clock.now().since(at));
-            }
-            jobs.pop_front();
-            Ok(stage_times)
-        }
-        Err(panic) => {
-            jobs.pop_front();
-            Err(panic)
-        }
-    }
-}
-
-/// How far ahead of execution jobs are prefetched.
-const PREFETCH_JOBS_MAX: usize = 128;
-
-/// Prefetches some of the last `pending` jobs if the tables are cold, and returns how many are left.
-#[inline]
-fn prefetch(applier: &mut Applier, jobs: &VecDeque<Job>, pending: usize) -> usize {
-    let first = jobs.len().saturating_sub(pending);
-    let end = jobs.len().min(PREFETCH_JOBS_MAX).max(first);
-    applier.prefetch(jobs.range(first..end).map(|job| &job.work));
-    jobs.len() - if applier.is_cold() { end } else { first }
-}
+/// Work, which has a tag if this node measures the operation's latency.
+pub(super) type Job = Queued<StageTimes>;
 
 fn slow_read_count(applier: &Applier) -> u64 {
     applier.counters().reads_on_views + applier.counters().waits_for_views
@@ -161,18 +40,6 @@ fn slow_read_count(applier: &Applier) -> u64 {
 fn exclude_slow_reads(stage_times: &mut Option<StageTimes>, applier: &Applier, count_before: u64) {
     if let Some(times) = stage_times {
         times.exclude(slow_read_count(applier) - count_before);
-    }
-}
-
-fn save_snapshot(
-    applier: &Applier,
-    wanted: &SnapshotRequest,
-    snapshot_store: &SnapshotStoreHandle,
-) {
-    if applier.halted().is_some() {
-        snapshot_store.skip_save();
-    } else {
-        snapshot_store.save(wanted.clone(), applier.freeze());
     }
 }
 
@@ -350,7 +217,7 @@ const OPTIONAL_WORK_LIMIT: usize = 16_384;
 /// entries and direct reads.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    jobs: VecDeque<Job>,
+    jobs: WorkQueue<StageTimes>,
     peak_len: usize,
     replies_dropped: u64,
 }
@@ -362,22 +229,8 @@ impl Backlog {
             self.replies_dropped += 1;
             return;
         }
-        self.jobs.push_back(job);
+        self.jobs.push(job);
         self.peak_len = self.peak_len.max(self.jobs.len());
-    }
-
-    pub(super) fn pop(&mut self) -> Option<Job> {
-        self.jobs.pop_front()
-    }
-
-    pub(super) fn jobs_mut(&mut self) -> &mut VecDeque<Job> {
-        &mut self.jobs
-    }
-
-    pub(super) fn put_back(&mut self, jobs: &mut Vec<Job>) {
-        for job in jobs.drain(..).rev() {
-            self.jobs.push_front(job);
-        }
     }
 
     /// Continues the counters of `earlier`, until this queue is [appended](Self::append) to it.
@@ -388,13 +241,9 @@ impl Backlog {
 
     fn append(&mut self, continuation: &mut Self) {
         self.replies_dropped = continuation.replies_dropped;
-        while let Some(job) = continuation.pop() {
+        while let Some(job) = continuation.jobs.pop() {
             self.push(job);
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.jobs.is_empty()
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
@@ -413,6 +262,7 @@ impl Backlog {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use hovercraft_core::applier::{Committed, Work};
     use r2p2::{Address, Digest};
 
     use super::*;
@@ -430,10 +280,7 @@ mod tests {
         };
         let mut backlog = Backlog::default();
         for _ in 0..=OPTIONAL_WORK_LIMIT {
-            backlog.push(Job {
-                work: Work::RetransmitReply { request },
-                stage_times: None,
-            });
+            backlog.push(Work::RetransmitReply { request }.into());
         }
         assert_eq!(
             (backlog.jobs.len(), backlog.replies_dropped),
@@ -448,10 +295,7 @@ mod tests {
             received: Instant::ZERO,
             replayed: false,
         };
-        backlog.push(Job {
-            work: Work::Apply(committed),
-            stage_times: None,
-        });
+        backlog.push(Work::Apply(committed).into());
         assert_eq!(
             (backlog.jobs.len(), backlog.replies_dropped),
             (OPTIONAL_WORK_LIMIT + 1, 1)

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use hovercraft_core::applier::{Applier, Job, Plan, SchedulerAction, SlowRead, Ticket, poll_time};
+use hovercraft_core::applier::{Applier, Job, SchedulerAction, SlowRead, Ticket, poll_time};
 use hovercraft_core::id::NodeId;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::{Clock, TransmitBatch};
 
-use super::{OnPanic, exclude_slow_reads, slow_read_count};
+use super::exclude_slow_reads;
 use crate::metrics::telemetry::{Recorder, StageTimes};
-use crate::node::RunError;
 use crate::node::handoff::JobQueue;
 use crate::node::process::REQUESTS;
 
@@ -65,7 +64,6 @@ impl Task {
 /// that writes don't wait for them.
 pub(super) struct Workers {
     node: NodeId,
-    on_panic: OnPanic,
     clock: Clock,
     count_max: usize,
     can_spawn: bool,
@@ -84,14 +82,12 @@ pub(super) struct Workers {
 impl Workers {
     pub(super) fn new(
         node: NodeId,
-        on_panic: OnPanic,
         clock: Clock,
         count_max: usize,
         wake: Arc<dyn Fn() + Send + Sync>,
     ) -> Self {
         Self {
             node,
-            on_panic,
             clock,
             count_max,
             can_spawn: true,
@@ -106,32 +102,30 @@ impl Workers {
         }
     }
 
-    pub(super) fn schedule_first(
-        &mut self,
-        applier: &mut Applier,
-        jobs: &mut VecDeque<super::Job>,
-        plan: Plan,
-    ) {
-        let job = jobs.pop_front().expect("only work is scheduled");
-        let ticket = applier.schedule(job.work, plan);
-        if let Some(stage_times) = job.stage_times {
+    /// Keeps the times of scheduled work until it has run.
+    pub(super) fn track(&mut self, ticket: Ticket, stage_times: Option<StageTimes>) {
+        if let Some(stage_times) = stage_times {
             self.stage_times.insert(ticket, stage_times);
         }
     }
 
-    /// Steps the applier's scheduler, or collects finished jobs. Returns `false` if there was
-    /// nothing to do, and otherwise the caller must [end the lap](Recorder::end_lap).
-    pub(super) fn advance(
+    /// After a panic, not all tickets come back.
+    pub(super) fn forget_tickets(&mut self) {
+        self.stage_times.clear();
+    }
+
+    /// The caller must [end the lap](Recorder::end_lap) afterwards.
+    pub(super) fn handle(
         &mut self,
+        action: SchedulerAction,
         applier: &mut Applier,
-        replies: &mut TransmitBatch,
+        slow_reads_before: u64,
         recorder: &mut Recorder,
-    ) -> Result<bool, RunError> {
-        let slow_reads_before = slow_read_count(applier);
-        match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
-            Ok(Some(SchedulerAction::Dispatch(job))) => self.dispatch(Request::Job(job)),
-            Ok(Some(SchedulerAction::Read(read))) => self.dispatch_read(read),
-            Ok(Some(SchedulerAction::Executed(ticket, _))) => {
+    ) {
+        match action {
+            SchedulerAction::Dispatch(job) => self.dispatch(Request::Job(job)),
+            SchedulerAction::Read(read) => self.dispatch_read(read),
+            SchedulerAction::Executed(ticket, _) => {
                 let mut stage_times = self.stage_times.remove(&ticket);
                 exclude_slow_reads(&mut stage_times, applier, slow_reads_before);
                 if stage_times.is_some() {
@@ -140,14 +134,8 @@ impl Workers {
                     recorder.record_executed(now, stage_times);
                 }
             }
-            Ok(Some(SchedulerAction::Retired)) => {}
-            Ok(None) => return Ok(self.collect(applier, replies, recorder)),
-            Err(panic) => {
-                self.stage_times.clear();
-                self.on_panic.handle(panic)?;
-            }
+            SchedulerAction::Retired => {}
         }
-        Ok(true)
     }
 
     /// Hands finished jobs to the applier, and returns whether there were any.

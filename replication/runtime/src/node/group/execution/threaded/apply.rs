@@ -1,25 +1,23 @@
 //! The apply thread, which executes work, sends the replies and then publishes its progress.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
-use hovercraft_core::applier::{Applier, ApplyReport, ExecutedReads, Halt, Route, SLICE, Work};
+use hovercraft_core::applier::{
+    Applier, ApplyReport, ExecutedReads, Halt, Overlap, SLICE, WorkQueue,
+};
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
 use r2p2::wire::Mark;
-use r2p2_udp::{Clock, TransmitBatch, Waker};
+use r2p2_udp::{TransmitBatch, Waker};
 
-use crate::metrics::telemetry::Recorder;
+use crate::metrics::telemetry::StageTimes;
 use crate::node::error::RunError;
+use crate::node::group::execution::runner::{Outcome, Runner};
 use crate::node::group::execution::workers::{Workers, poll_budget};
-use crate::node::group::execution::{
-    ApplyProgress, ExecutionSetup, Job, OnPanic, Report, execute_first, prefetch, save_snapshot,
-    split_first_bundle,
-};
-use crate::node::group::snapshot_store::SnapshotStoreHandle;
+use crate::node::group::execution::{ApplyProgress, ExecutionSetup, Job, Report};
 use crate::node::handoff::{ReturnSender, WakeFlag};
 use crate::node::local::LocalReplica;
 use crate::node::process::{REQUESTS, ReplySender};
@@ -56,12 +54,11 @@ impl Inbox<'_> {
         }
     }
 
-    /// Appends the next item to `batch` if it is work, and returns its congestion mark.
-    fn extend(&mut self, batch: &mut VecDeque<Job>) -> Option<Mark> {
+    /// Appends the next item to `jobs` if it is work, and returns its congestion mark.
+    fn extend(&mut self, jobs: &mut WorkQueue<StageTimes>) -> Option<Mark> {
         match self.try_take().ok()? {
-            Item::Work(mut jobs, load) => {
-                batch.extend(jobs.drain(..));
-                let _ = self.returner.give(jobs);
+            Item::Work(batch, load) => {
+                let _ = self.returner.give(jobs.append(batch));
                 Some(load)
             }
             other => {
@@ -112,18 +109,17 @@ impl Drop for ExitGuard {
 
 pub(super) struct ApplyThread {
     applier: Applier,
-    snapshot_store: SnapshotStoreHandle,
+    jobs: WorkQueue<StageTimes>,
+    runner: Runner,
     local: LocalReplica,
     reply_sender: ReplySender,
-    clock: Clock,
     waker: Waker,
     shared: Arc<Shared>,
-    on_panic: OnPanic,
-    recorder: Recorder,
-    workers: Workers,
     worker_done: Receiver<()>,
     replies: TransmitBatch,
     last_flush: Instant,
+    /// The end of the last flush, wait or restore.
+    busy_since: Instant,
     has_unflushed_work: bool,
     published_report: ApplyReport,
     published_halt: Option<Halt>,
@@ -145,25 +141,24 @@ impl ApplyThread {
         let batch = TransmitBatch::new();
         let last_flush = clock.now();
         let (worker_done_sender, worker_done) = bounded(1);
+        let wake = Arc::new(move || _ = worker_done_sender.try_send(()));
 
         Self {
-            workers: Workers::new(
-                node,
-                on_panic,
+            runner: Runner {
                 clock,
-                applier.workers(),
-                Arc::new(move || _ = worker_done_sender.try_send(())),
-            ),
+                on_panic,
+                recorder,
+                workers: Workers::new(node, clock, applier.workers(), wake),
+                snapshot_store,
+            },
             worker_done,
             applier,
-            snapshot_store,
+            jobs: WorkQueue::new(Overlap::Full),
             local,
             reply_sender: replies,
-            clock,
             waker,
             shared,
-            on_panic,
-            recorder,
+            busy_since: last_flush,
             replies: batch,
             last_flush,
             has_unflushed_work: false,
@@ -198,115 +193,118 @@ impl ApplyThread {
                 self.flush()?;
                 next = self.wait_for_item(items);
             }
-            let item = match next {
-                Ok(item) => item,
-                Err(TryRecvError::Empty) => {
-                    while self.advance_workers()? {}
-                    continue;
-                }
-                Err(TryRecvError::Disconnected) => return Ok(()),
-            };
-
-            match item {
-                Item::Work(batch, load) => {
+            match next {
+                Ok(Item::Work(batch, load)) => {
                     self.load = load;
-                    let mut batch = VecDeque::from(batch);
-                    if !self.execute_batch(&mut batch, &mut inbox)? {
-                        return Ok(());
-                    }
-                    let _ = inbox.returner.give(batch.into());
+                    let _ = inbox.returner.give(self.jobs.append(batch));
                 }
-                Item::ReportRequest => {
+                Ok(Item::ReportRequest) => {
                     self.flush()?;
-                    let mut report = Report::collect(&self.applier, &self.recorder);
+                    let mut report = Report::collect(&self.applier, &self.runner.recorder);
                     report.counters.extend(self.reply_sender.counters());
                     // Can't be full, since only one report is requested at a time.
                     let _ = reports.try_send(report);
                     self.wake_network_thread();
                 }
+                // A worker has finished.
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => return Ok(()),
+            }
+
+            if !self.execute(&mut inbox)? {
+                return Ok(());
             }
         }
     }
 
-    /// Executes or schedules every job in `batch`. Returns `false` if the node is stopping.
-    fn execute_batch(
-        &mut self,
-        batch: &mut VecDeque<Job>,
-        inbox: &mut Inbox<'_>,
-    ) -> Result<bool, RunError> {
-        // The number of jobs at the back of the batch that haven't been prefetched.
-        let mut unprefetched = batch.len();
-        let mut last_flush = None;
-        while !batch.is_empty() {
-            if self.shared.stop.load(Ordering::Relaxed) {
-                return Ok(false);
+    /// Runs until every job has been executed or scheduled, and only the workers can make progress.
+    /// Returns `false` if the node is stopping.
+    fn execute(&mut self, inbox: &mut Inbox<'_>) -> Result<bool, RunError> {
+        let clock = self.runner.clock;
+        let mut slice_started_at = None;
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            if !self.jobs.is_empty() {
+                if self.applier.is_cold() {
+                    self.top_up(inbox);
+                }
+                if slice_started_at != Some(self.last_flush) {
+                    slice_started_at = Some(self.last_flush);
+                    self.jobs.start_slice(&mut self.applier);
+                    // This also follows every wait, which must not count as execution time.
+                    self.runner.recorder.start_lap(clock.now());
+                }
             }
 
-            // The tables can turn cold in the middle of a batch. A disk read takes longer than a
-            // slice, so it's enough to check after each flush.
-            if self.applier.is_cold() || last_flush != Some(self.last_flush) {
-                last_flush = Some(self.last_flush);
-                unprefetched = self.prefetch(batch, unprefetched, inbox)?;
-                // This also follows every wait, which must not count as execution time.
-                self.recorder.start_lap(self.clock.now());
-            }
+            let slice_start = |slice| {
+                if !self.has_unflushed_work && slice > SLICE {
+                    // Restart the slice, or time spent asleep since the last flush would split the
+                    // first reply.
+                    self.last_flush = clock.now();
+                }
+                self.last_flush
+            };
+            let (jobs, replies) = (&mut self.jobs, &mut self.replies);
+            let outcome = self
+                .runner
+                .step(&mut self.applier, jobs, replies, slice_start)?;
+            let (now, interval) = match outcome {
+                Outcome::Executed { now, .. } if self.can_delay_flush() => (now, PUBLISH_DELAY_MAX),
+                Outcome::Executed { now, slice } => (now, slice),
+                Outcome::Advanced(now) => (now, SLICE),
+                Outcome::Queued => continue,
+                Outcome::Install(info) => {
+                    // The channel closes without a snapshot if the node is stopping or the store
+                    // has failed. The snapshot thread reports the failure.
+                    let store = &self.runner.snapshot_store;
+                    let Ok(opened) = store.open(info).recv() else {
+                        break;
+                    };
+                    if !store.restore(opened, &mut self.applier)? {
+                        break;
+                    }
+                    self.busy_since = clock.now();
+                    (self.busy_since, Duration::ZERO)
+                }
+                Outcome::Idle if self.jobs.is_empty() => return Ok(true),
+                Outcome::Idle => {
+                    self.flush()?;
+                    _ = self.wait_for_item(&crossbeam_channel::never());
+                    continue;
+                }
+            };
 
-            let queued_work = batch.iter().map(|job| &job.work);
-            self.applier.look_ahead(queued_work.clone());
-            match self.applier.route(queued_work) {
-                Route::Now => {
-                    if !self.execute_next(batch)? {
-                        return Ok(false);
-                    }
-                }
-                Route::Schedule(plan) => {
-                    self.workers.schedule_first(&mut self.applier, batch, plan)
-                }
-                Route::Split => split_first_bundle(batch),
-                Route::Wait => {
-                    if !self.advance_workers()? {
-                        self.flush()?;
-                        _ = self.wait_for_item(&crossbeam_channel::never());
-                    }
-                }
+            self.has_unflushed_work = true;
+            if now >= self.last_flush + interval {
+                self.flush()?;
             }
         }
-
-        while self.advance_workers()? {}
-        Ok(true)
+        Ok(false)
     }
 
-    /// Prefetches the last `count` jobs if the tables are cold, and returns how many are left.
-    ///
-    /// It also adds the work that has arrived since the batch began. Otherwise the disk's queue
-    /// would run empty at the end of every batch.
-    fn prefetch(
-        &mut self,
-        batch: &mut VecDeque<Job>,
-        count: usize,
-        inbox: &mut Inbox<'_>,
-    ) -> Result<usize, RunError> {
-        let len_before = batch.len();
-        if self.applier.is_cold() {
-            // The batch may now go on indefinitely, so workers can't wait for its end.
-            while self.advance_workers()? {}
-            while batch.len() < BATCH_MAX
-                && let Some(load) = inbox.extend(batch)
-            {
-                self.load = load;
-            }
+    /// Adds the work that has arrived since the batch began, so that it is prefetched. Otherwise
+    /// the disk's queue would run empty at the end of every batch.
+    fn top_up(&mut self, inbox: &mut Inbox<'_>) {
+        // The batch may now go on indefinitely, so workers can't wait for its end.
+        self.has_unflushed_work |= self.runner.collect(&mut self.applier, &mut self.replies);
+        while self.jobs.len() < BATCH_MAX
+            && let Some(load) = inbox.extend(&mut self.jobs)
+        {
+            self.load = load;
         }
+    }
 
-        let added = batch.len() - len_before;
-        Ok(prefetch(&mut self.applier, batch, count + added))
+    fn can_delay_flush(&self) -> bool {
+        self.applier.has_pipeline()
+            && self.replies.is_empty()
+            && !self.applier.has_waiting_replies()
     }
 
     /// Waits for the next item by polling, yielding and finally blocking. Returns `Empty` if a
     /// worker finishes first.
-    fn wait_for_item(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
+    fn wait_for_item(&mut self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
         let has_no_input = || self.worker_done.is_empty() && items.is_empty();
         if !self.applier.is_idle() {
-            let mut may_poll = poll_budget(self.clock, self.applier.workers());
+            let mut may_poll = poll_budget(self.runner.clock, self.applier.workers());
             while has_no_input() && may_poll() {}
         }
 
@@ -323,103 +321,26 @@ impl ApplyThread {
             std::thread::yield_now();
         }
 
-        select_biased! {
+        let item = select_biased! {
             recv(self.worker_done) -> _ => Err(TryRecvError::Empty),
             recv(items) -> item => item.map_err(TryRecvError::from),
-        }
-    }
-
-    /// Advances the scheduled requests by one step, and returns whether anything happened.
-    fn advance_workers(&mut self) -> Result<bool, RunError> {
-        if self.applier.is_idle() {
-            return Ok(false);
-        }
-        let has_advanced =
-            self.workers
-                .advance(&mut self.applier, &mut self.replies, &mut self.recorder)?;
-        if !has_advanced {
-            return Ok(false);
-        }
-
-        self.has_unflushed_work = true;
-        let now = self.clock.now();
-        self.recorder.end_lap(&mut self.applier, now, &mut None);
-        if now >= self.last_flush + SLICE {
-            self.flush()?;
-        }
-        Ok(true)
-    }
-
-    /// Executes the first job, or part of it if it's a bundle. Returns `false` if the node is
-    /// stopping.
-    fn execute_next(&mut self, jobs: &mut VecDeque<Job>) -> Result<bool, RunError> {
-        let work = &jobs[0].work;
-        let slice = self.applier.slice(work);
-        if !self.has_unflushed_work && slice > SLICE {
-            // Restart the slice, or time spent asleep since the last flush would split the first
-            // reply.
-            self.last_flush = self.clock.now();
-        }
-        self.has_unflushed_work = true;
-
-        let mut stage_times = None;
-        match work {
-            Work::Snapshot(wanted) => {
-                save_snapshot(&self.applier, wanted, &self.snapshot_store);
-                jobs.pop_front();
-            }
-            &Work::Install(info) => {
-                jobs.pop_front();
-                // The channel closes without a snapshot if the node is stopping or the store has
-                // failed. The snapshot thread reports the failure.
-                let Ok(opened) = self.snapshot_store.open(info).recv() else {
-                    return Ok(false);
-                };
-                if !self.snapshot_store.restore(opened, &mut self.applier)? {
-                    return Ok(false);
-                }
-            }
-            _ => match execute_first(
-                &mut self.applier,
-                jobs,
-                self.clock,
-                self.last_flush,
-                &mut self.replies,
-                &mut self.recorder,
-            ) {
-                Ok(times) => stage_times = times,
-                Err(panic) => self.on_panic.handle(panic)?,
-            },
-        }
-
-        let now = self.clock.now();
-        self.recorder
-            .end_lap(&mut self.applier, now, &mut stage_times);
-        self.recorder.record_executed(now, stage_times);
-
-        let can_delay_flush = self.applier.has_pipeline()
-            && self.replies.is_empty()
-            && !self.applier.has_waiting_replies();
-        let interval = if can_delay_flush {
-            PUBLISH_DELAY_MAX
-        } else {
-            slice
         };
-        if now >= self.last_flush + interval {
-            self.flush()?;
-        }
-        Ok(true)
+        self.busy_since = self.runner.clock.now();
+        item
     }
 
     /// Sends the replies, and only then publishes the applied index.
     fn flush(&mut self) -> Result<(), RunError> {
-        self.last_flush = self.clock.now();
+        self.last_flush = self.runner.clock.now();
         if !self.has_unflushed_work {
             return Ok(());
         }
         self.has_unflushed_work = false;
+        self.applier
+            .record_busy_time(self.last_flush.since(self.busy_since));
 
-        self.snapshot_store
+        self.runner
+            .snapshot_store
             .check_tables()
             .map_err(StopReason::from)?;
         self.local.deliver_replies(&mut self.applier);
@@ -434,9 +355,10 @@ impl ApplyThread {
                 .map_err(RunError::Sockets)?;
         }
 
-        let now = self.clock.now();
-        self.recorder.record_replies_sent(now);
-        self.recorder.start_lap(now);
+        let now = self.runner.clock.now();
+        self.runner.recorder.record_replies_sent(now);
+        self.runner.recorder.start_lap(now);
+        self.busy_since = now;
         self.publish_progress(now);
         Ok(())
     }

@@ -138,7 +138,7 @@ impl Execution for Threaded {
             let mut batch = self.returns.take().unwrap_or_default();
             let mut operations = 0;
             while operations < BATCH_MAX
-                && let Some(job) = self.backlog.pop()
+                && let Some(job) = self.backlog.jobs.pop()
             {
                 operations += match &job.work {
                     Work::Apply(entry) => entry.count().into(),
@@ -148,14 +148,16 @@ impl Execution for Threaded {
             }
 
             if let Err(item) = self.try_send(Item::Work(batch, load)) {
-                if let Item::Work(mut batch, _) = item {
-                    self.backlog.put_back(&mut batch);
+                if let Item::Work(batch, _) = item {
+                    for job in batch.into_iter().rev() {
+                        self.backlog.jobs.put_back(job);
+                    }
                 }
                 self.is_channel_full = true;
                 break;
             }
             if let Some(deferral) = &mut self.deferral
-                && self.backlog.is_empty()
+                && self.backlog.jobs.is_empty()
             {
                 *deferral = Deferral::new(self.clock.now());
             }
@@ -173,7 +175,7 @@ impl Execution for Threaded {
     }
 
     fn has_work(&self) -> bool {
-        if self.is_channel_full || self.backlog.is_empty() {
+        if self.is_channel_full || self.backlog.jobs.is_empty() {
             return false;
         }
         self.deferral

@@ -1,4 +1,3 @@
-use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
@@ -6,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_config::{ClusterConfig, LocalPorts};
 use hovercraft_core::StateMachine;
-use hovercraft_core::applier::{Applier, ApplierConfig, Committed};
+use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Overlap, WorkQueue};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply};
@@ -17,7 +16,8 @@ use r2p2_udp::TransmitBatch;
 
 use super::*;
 use crate::metrics::telemetry::{Recorder, StageTimes};
-use crate::node::group::execution::{OnPanic, execute_first, split_first_bundle};
+use crate::node::group::execution::OnPanic;
+use crate::node::group::execution::runner::execute_first;
 use crate::node::group::snapshot_store::SnapshotThread;
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
@@ -36,7 +36,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
         execution.push(job(Work::Apply(committed(index))));
         execution.advance(Mark::NONE).unwrap();
     }
-    assert!(execution.is_channel_full && !execution.backlog.is_empty());
+    assert!(execution.is_channel_full && !execution.backlog.jobs.is_empty());
     assert!(
         !execution.has_work(),
         "the network thread can only wait until the apply thread has made room"
@@ -61,7 +61,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
         assert!(clock.now() < end, "no progress beyond entry {last}");
     }
 
-    assert!(execution.backlog.is_empty());
+    assert!(execution.backlog.jobs.is_empty());
     execution.finish().unwrap();
     assert_eq!(*gate.seen.lock().unwrap(), (1..=total).collect::<Vec<_>>());
 }
@@ -135,7 +135,7 @@ fn a_panic_outside_the_service_stops_the_node() {
 }
 
 #[test]
-fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
+fn slow_writes_pause_their_bundle_and_the_rest_follows_in_order() {
     let gate = Arc::new(Gate::default());
     let clock = Clock::new();
     gate.open();
@@ -146,7 +146,7 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
         ApplierConfig::new(NodeId(1)),
     );
     let mut recorder = Recorder::new(NodeId(1), clock, 100);
-    let mut run = |jobs: &mut VecDeque<Job>| {
+    let mut run = |jobs: &mut WorkQueue<StageTimes>| {
         execute_first(
             &mut applier,
             jobs,
@@ -158,11 +158,12 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
         .unwrap()
     };
     let [opening, bundle] = session_with_bundle();
-    let mut jobs = VecDeque::from([
+    let mut jobs = WorkQueue::new(Overlap::Full);
+    jobs.append(vec![
         job(opening),
         Job {
             work: bundle,
-            stage_times: Some(StageTimes::default()),
+            tag: Some(StageTimes::default()),
         },
         job(Work::Digest),
     ]);
@@ -179,9 +180,8 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
     );
     assert_eq!(*gate.seen.lock().unwrap(), [2]);
 
-    split_first_bundle(&mut jobs);
     let is_recorded = [(); 3].map(|()| run(&mut jobs).is_some());
-    assert_eq!(is_recorded, [true, true, false]);
+    assert_eq!(is_recorded, [false, true, false]);
     assert!(jobs.is_empty());
     assert_eq!(
         (
@@ -199,7 +199,12 @@ fn a_slow_write_in_the_middle_of_a_bundle_is_charged_to_its_own_method() {
     gate.open();
     let mut applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
     let mut recorder = Recorder::new(NodeId(1), clock, 100);
-    let mut jobs = VecDeque::from(session_with_bundle_of(["fast", "slow", "fast"]).map(job));
+    let mut jobs = WorkQueue::new(Overlap::Full);
+    jobs.append(
+        session_with_bundle_of(["fast", "slow", "fast"])
+            .map(job)
+            .into(),
+    );
 
     // With a slice that doesn't end, the bundle executes in one go.
     let started_at = clock.now() + GUARD;
@@ -252,10 +257,7 @@ fn a_report_waits_for_the_end_of_a_paused_bundle() {
 }
 
 fn job(work: Work) -> Job {
-    Job {
-        work,
-        stage_times: None,
-    }
+    work.into()
 }
 
 /// Returns an entry that opens a session, and a bundle of three slow writes in that session.
