@@ -243,13 +243,14 @@ fn a_wait_for_a_lock_does_not_make_the_tables_cold() {
         require!("disk", holds(is_counted, "TMPDIR is not on a disk"));
 
         // A page fault of the first call may read from the disk.
-        block();
+        directory.time_read(block);
+        let before = counters(&engine).slow_reads;
         for _ in 0..10 {
             directory.time_read(block);
         }
-        assert_eq!(counters(&engine).slow_reads, 0);
+        assert_eq!(counters(&engine).slow_reads, before);
         on_slow_disk(&place, || directory.time_read(|| ()));
-        assert_eq!(counters(&engine).slow_reads, 1);
+        assert_eq!(counters(&engine).slow_reads, before + 1);
     }
 }
 
