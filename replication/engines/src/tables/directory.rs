@@ -5,13 +5,14 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
 use hovercraft_core::file_system::PAGE;
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error, io_error_at};
+use hovercraft_platform::file::counts_blocks_read;
 use hovercraft_runtime::storage::{Activity, files};
 use lsm_tree::{Cache, DescriptorTable};
 
@@ -43,6 +44,7 @@ pub(super) struct Directory {
     path: PathBuf,
     handle: File,
     activity: Arc<Activity>,
+    counts_blocks_read: AtomicBool,
     cache: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
     readers: Readers,
@@ -73,6 +75,7 @@ impl Directory {
             path: path.to_owned(),
             handle: File::open(path).map_err(|error| io_error_at(path, error))?,
             activity: Arc::clone(activity),
+            counts_blocks_read: AtomicBool::new(false),
             cache: Arc::new(Cache::with_capacity_bytes(activity.block_cache_bytes())),
             descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
             readers: Readers::default(),
@@ -81,7 +84,7 @@ impl Directory {
             working_space: Mutex::new(0),
         };
         directory.lock(is_read_only)?;
-        activity.examine_file_system(&directory.manifest_path());
+        directory.examine_file_system();
 
         let last_number = directory
             .list_file_numbers()?
@@ -115,6 +118,16 @@ impl Directory {
         Err(StorageError::InUse(self.path.clone()))
     }
 
+    /// Finds out how to recognize a read from the disk. The manifest may be missing, and reading it
+    /// may fail for a passing reason, so only a success is final.
+    fn examine_file_system(&self) {
+        if !self.counts_blocks_read.load(Ordering::Relaxed)
+            && File::open(self.manifest_path()).is_ok_and(|file| counts_blocks_read(&file))
+        {
+            self.counts_blocks_read.store(true, Ordering::Relaxed);
+        }
+    }
+
     pub(super) fn activity(&self) -> &Activity {
         &self.activity
     }
@@ -131,7 +144,8 @@ impl Directory {
     ///
     /// Tests slow the disk down here.
     pub(super) fn time_read<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
-        let (result, has_waited) = self.activity.time_read(|| {
+        let is_counted = self.counts_blocks_read.load(Ordering::Relaxed);
+        let (result, has_waited) = self.activity.time_read(is_counted, || {
             #[cfg(test)]
             super::tests::cold::delay(&self.path);
             read()
@@ -259,7 +273,7 @@ impl Directory {
         self.claim_working_space(len);
         let result = self.replace_manifest(bytes);
         self.release_working_space(len);
-        self.activity.examine_file_system(&self.manifest_path());
+        self.examine_file_system();
         result
     }
 

@@ -1,14 +1,12 @@
 //! I/O statistics for a durable node's tables.
 
 use std::cell::Cell;
-use std::fs::File;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hovercraft_core::storage::DiskSpace;
-use hovercraft_platform::{file, machine, thread};
+use hovercraft_platform::{machine, thread};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -38,8 +36,6 @@ thread_local! {
 #[derive(Debug)]
 pub struct Activity {
     clock: Clock,
-    /// Unset until there is a file to try.
-    counts_blocks_read: OnceLock<bool>,
     /// In nanoseconds of `clock`, or 0 if no read has waited yet.
     last_miss_at: AtomicU64,
     /// The value of `reads` at which the misses so far no longer pay for prefetching.
@@ -86,7 +82,6 @@ impl Activity {
     pub(super) fn new(cache_bytes: u64) -> Self {
         Self {
             clock: Clock::new(),
-            counts_blocks_read: OnceLock::new(),
             last_miss_at: AtomicU64::new(0),
             cold_until_read: AtomicU64::new(0),
             cache_bytes,
@@ -117,28 +112,22 @@ impl Activity {
         IS_EXECUTING.set(true);
     }
 
-    /// Finds out how to recognize a read from the disk, unless that is known. `path` is one of the
-    /// tables' files, and may be missing.
-    pub fn examine_file_system(&self, path: &Path) {
-        if self.counts_blocks_read.get().is_none()
-            && let Ok(file) = File::open(path)
-        {
-            _ = self.counts_blocks_read.set(file::counts_blocks_read(&file));
-        }
-    }
-
     /// Calls `read`, and returns its result and whether it waited for the disk.
     ///
     /// A cached read is slow too if its row is large, or if its thread is preempted or waits for a
     /// lock. Mistaking that for a disk read would start the reader threads, which then cause even
     /// more of both. So the system must also have counted a disk read. Finding that out takes
     /// system calls, which only the reads after a slow one make.
-    pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
+    ///
+    /// `counts_blocks_read` says whether the file system
+    /// [is known to count them](hovercraft_platform::file::counts_blocks_read).
+    pub fn time_read<T>(&self, counts_blocks_read: bool, read: impl FnOnce() -> T) -> (T, bool) {
         let examined_left = EXAMINED_READS_LEFT.get();
-        let count_waits = match self.counts_blocks_read.get() {
-            Some(true) => thread::own_blocks_read,
+        let count_waits = if counts_blocks_read {
+            thread::own_blocks_read
+        } else {
             // This includes waits for a lock. Some sandboxes always report 0.
-            _ => || thread::own_voluntary_switches().filter(|switches| *switches > 0),
+            || thread::own_voluntary_switches().filter(|switches| *switches > 0)
         };
         let waits_before = (examined_left > 0).then(count_waits);
 
