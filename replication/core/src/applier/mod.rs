@@ -1918,7 +1918,9 @@ impl Applier {
         self.local_replies.drain(..)
     }
 
-    /// Tells the service how long the driver has just spent executing work.
+    /// Records how long the driver has spent executing since the previous call, without its waits
+    /// and its I/O. Call this once per [flush](Self::flush).
+    #[inline]
     pub fn record_busy_time(&mut self, duration: Duration) {
         self.replicated.record_busy_time(duration);
     }

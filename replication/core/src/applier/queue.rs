@@ -304,11 +304,3 @@ impl<T> From<Work> for Queued<T> {
         Self { work, tag: None }
     }
 }
-
-impl Applier {
-    /// Records how long the driver has spent executing since the previous call, without its waits
-    /// and its I/O. Call this once per [flush](Self::flush), before taking the
-    /// [report](Self::apply_report).
-    #[inline]
-    pub fn record_busy_time(&mut self, _duration: Duration) {}
-}
