@@ -178,7 +178,11 @@ impl Problem {
                 (StatusCode::CONFLICT, "the cluster refuses the request")
             }
             (
-                Kind::Service | Kind::QueryPanicked | Kind::Misclassified | Kind::ReplyTooLarge,
+                Kind::Service
+                | Kind::QueryPanicked
+                | Kind::WriteFailed
+                | Kind::Misclassified
+                | Kind::ReplyTooLarge,
                 _,
             ) => (StatusCode::INTERNAL_SERVER_ERROR, "the service failed"),
             (_, Executed::No) => (
@@ -285,6 +289,20 @@ mod tests {
                 Executed::No,
                 500,
                 Executed::No,
+            ),
+            (
+                CallErrorKind::WriteFailed,
+                Class::Write,
+                Executed::No,
+                500,
+                Executed::No,
+            ),
+            (
+                CallErrorKind::WriteFailed,
+                Class::Write,
+                Executed::Maybe,
+                500,
+                Executed::Maybe,
             ),
             (
                 CallErrorKind::ReplyTooLarge,
