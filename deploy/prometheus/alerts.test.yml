@@ -120,6 +120,35 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftServiceHalted"}', value: 1}
 
+  # Two nodes count the same write, and raise one alert.
+  - name: ServicePanicked
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_method_panics_total{job="hovercraft", node="1", method="take"}'
+        values: 0x19 1x20
+      - series: 'hovercraft_method_panics_total{job="hovercraft", node="2", method="take"}'
+        values: 0x19 1x20
+      - series: 'hovercraft_method_panics_total{job="hovercraft", node="1", method="add"}'
+        values: 3x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftServicePanicked"}', value: 1}
+
+  - name: ServicePanicked in a timer
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_applier_callbacks_failed_total{job="hovercraft", node="1"}'
+        values: 0x19 2+2x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftServicePanicked"}', value: 1}
+
   - name: NodeDown
     interval: 1m
     input_series:

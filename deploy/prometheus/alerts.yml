@@ -47,6 +47,16 @@ groups:
           summary: 'The service on n{{ $labels.node }} panicked on entry {{ printf "%.0f" $value }}.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#servicehalted'
 
+      # Every node counts a write or callback, so aggregate to get one alert for each bug.
+      - alert: HovercraftServicePanicked
+        expr: |
+          max by (job, method) (increase(hovercraft_method_panics_total[1h])) > 0
+          or max by (job) (increase(hovercraft_applier_callbacks_failed_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The service panicked, hung or crashed in {{ or $labels.method "a timer or session callback" }}.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#servicepanicked'
+
       - alert: HovercraftNodeDown
         expr: |
           (
