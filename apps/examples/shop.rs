@@ -90,7 +90,7 @@ impl Shop {
         let id = context.token();
         let expiry = context.now() + Duration::from_secs(seconds.into());
         self.holds.put(&id, &item);
-        // If this fails, both tables are rolled back. Fields of other types wouldn't be.
+        // If this fails, both tables are rolled back.
         context
             .set_timer(id, expiry)
             .map_err(|_| Error::LimitExceeded)?;

@@ -39,8 +39,6 @@ impl Book {
             return Err(NotEnough { left });
         }
 
-        // An `Err` rolls back tables, timers and events, but not other fields such as this map. So
-        // change it only after the last step that can fail.
         self.stock.insert(item.to_owned(), left - count);
         Ok(left - count)
     }

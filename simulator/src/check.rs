@@ -44,8 +44,8 @@
 //!   scratch or from a snapshot;
 //! - a client receives a stale reply, or one that doesn't match the log;
 //! - the service panics, or an [invariant](Check::invariant) is violated;
-//! - a table key's encoding sorts differently from its `Ord`, or a method or transaction returns
-//!   `Err` after changing a field that isn't rolled back;
+//! - a table key's encoding sorts differently from its `Ord`, or a failed transaction can't restore
+//!   a field;
 //! - the clients' history isn't consistent with the [model](Check::model), if you supply one;
 //! - the cluster itself breaks one of its [rules](crate::checkers), or doesn't recover once the
 //!   faults stop.

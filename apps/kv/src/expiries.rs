@@ -43,8 +43,8 @@ impl Expiries {
             self.earliest = expires_at.as_nanos();
             set_timer(expires_at, context);
         } else if !context.is_timer_pending(TIMER) {
-            // An operator has skipped the timer. Other writes don't restart it, so that a store
-            // whose expiry keeps panicking can still be used without deadlines.
+            // An operator has skipped the timer in format 1. Other writes don't restart it, so that
+            // a store whose expiry keeps panicking can still be used without deadlines.
             set_timer(Instant::from_nanos(self.earliest), context);
         }
 

@@ -31,8 +31,7 @@
 //! must depend only on the state and its arguments, never on the system clock or a random number
 //! generator. It can get the time from a [`Context`], as its last parameter.
 //!
-//! A write that returns `Err` rolls back its changes to [tables](Table), timers and events, **but
-//! not to other fields.**
+//! A method that returns `Err` or panics changes nothing, and the cluster serves on.
 //!
 //! The attribute implements the [`Service`] trait. Partitioned and byte-level services implement
 //! [the traits](mod@service) themselves.

@@ -58,9 +58,9 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 /// Panics in the service propagate, so the test fails with the original message and location. This
 /// includes panics in `query`, which a node would turn into an error.
 ///
-/// Like the simulator, the harness also panics if a method or a
-/// [transaction](crate::Context::transaction) returns `Err` after changing a field that isn't
-/// rolled back, or if a table key sorts differently from its `Ord`.
+/// Like the simulator, the harness also panics if a failed
+/// [transaction](crate::Context::transaction) can't restore a field, or if a table key sorts
+/// differently from its `Ord`.
 pub struct Harness<S, Kind = Valuewise> {
     replica: LateTimers,
     /// The default session, opened on first use.

@@ -830,7 +830,7 @@ impl Operator<dyn Transport + '_> {
     /// leader is past it.
     ///
     /// An entry may bundle several operations. The command identifies the exact one, so a late
-    /// duplicate can't skip another. See docs/internals/protocol/divergence.md#panics.
+    /// duplicate can't skip another. See docs/internals/protocol/panics.md#the-verdict.
     ///
     /// # Errors
     /// As for [`Operator::members_by_leader`] and [`Operator::command_until`], plus

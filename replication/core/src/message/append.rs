@@ -24,7 +24,7 @@ pub struct Append {
     /// The entries.
     pub entries: AppendEntries,
     /// The entries of this Append that the leader's committed settings skip, in index order. The
-    /// decisions come later in the log. See docs/internals/protocol/divergence.md#panics.
+    /// decisions come later in the log. See docs/internals/protocol/panics.md#the-verdict.
     pub skips: Vec<(LogIndex, Skip)>,
 }
 

@@ -686,7 +686,7 @@ impl Node {
     ///
     /// A halted node keeps voting and storing entries. The service panics on every replica, so if
     /// the nodes stopped, no leader could commit the decision to skip the entry
-    /// (docs/internals/protocol/divergence.md#panics).
+    /// (docs/internals/protocol/panics.md#halting).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         let parts = &mut self.parts;
         if halt != parts.execution.halt() {

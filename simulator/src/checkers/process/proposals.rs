@@ -243,7 +243,7 @@ impl Proposals {
             .all(|id| applied_by(*id).is_some_and(|applied| applied < skipped));
 
         let rule = "an entry may be skipped only if all members report not having executed it \
-                    (docs/internals/protocol/divergence.md#panics)";
+                    (docs/internals/protocol/panics.md#the-verdict)";
         require(is_unexecuted, node, rule, || {
             format!("skipped entry {skipped}; followers: {:?}", self.followers)
         })

@@ -39,10 +39,8 @@ const ENDS_KEY: u8 = 0;
 
 /// An ordered log of events in a service's state, which consumers read by [`Cursor`].
 ///
-/// A feed is built on [tables](Table), so it can outgrow memory and counts against the quota. Like
-/// a table, and unlike the service's other fields, it's rolled back when a method returns `Err` or
-/// a [transaction](crate::Context::transaction) fails. It grows until the service calls
-/// [`trim`](Self::trim) or [`keep`](Self::keep).
+/// A feed is built on [tables](Table), so it can outgrow memory and counts against the quota. It
+/// grows until the service calls [`trim`](Self::trim) or [`keep`](Self::keep).
 ///
 /// Cursors hash the encoded events, so their encoding must be stable. Make `T` an enum, since later
 /// versions of the service can append variants but can't add fields. For the same reason, `T` must

@@ -482,7 +482,7 @@ impl Follower {
         let bytes_max = if execution.halted_at().is_some() {
             // After a panic, the decision to skip the entry comes after the leader's entire window,
             // and after ticks that the window's bytes don't hold back. All of that must fit. See
-            // docs/internals/protocol/divergence.md#panics.
+            // docs/internals/protocol/panics.md#obeying-a-verdict.
             let retained = limits.retention.bytes_max;
             retained.saturating_add(limits.window_bytes_max)
         } else {

@@ -399,7 +399,7 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
 
 /// The leader fills its window after the entry that panics. Followers must accept all of those
 /// entries, because the skip comes after them, and no node can drop its oldest entries yet. See
-/// docs/internals/protocol/divergence.md#panics.
+/// docs/internals/protocol/panics.md#obeying-a-verdict.
 #[test]
 fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let mut s = bundling(|config| {

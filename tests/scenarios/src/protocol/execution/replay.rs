@@ -68,7 +68,7 @@ fn one_node_with_changed_behaviour_stops_and_a_build_with_the_same_behaviour_doe
 }
 
 /// All nodes restart with a build that panics on an acknowledged write. Skipping that write would
-/// lose it. See docs/internals/protocol/divergence.md#panics.
+/// lose it. See docs/internals/protocol/panics.md#the-verdict.
 #[test]
 fn an_acknowledged_write_on_which_a_changed_build_panics_is_not_skipped() {
     let mut c = Cluster::new(3, |_| {});

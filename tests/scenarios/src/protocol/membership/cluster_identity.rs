@@ -113,7 +113,7 @@ fn replicas_with_different_configurations_stay_equal() {
 }
 
 /// An entry can only be skipped before any node has executed it. See
-/// docs/internals/protocol/divergence.md#panics.
+/// docs/internals/protocol/panics.md#the-verdict.
 #[test]
 fn an_executed_entry_cannot_be_skipped() {
     let mut s = Scenario::cluster(3).registers();
