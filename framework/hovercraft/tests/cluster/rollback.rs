@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Mutex;
 
-use hovercraft::service::{ClientId, decode, encode};
-use hovercraft::{Class, Context, Instant, QueryContext, Service, StateMachine, Table};
+use hovercraft::service::{StateMachine, decode, encode};
+use hovercraft::{Class, ClientId, Context, Instant, QueryContext, Service, Table};
 use hovercraft_core::service::{Effects, IntoStateMachine, Reply, Typed, with_key};
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -373,6 +373,13 @@ impl Book {
         Err(self.cache.get())
     }
 
+    /// Panics if it sees what its failed step has done.
+    pub fn recover(&mut self, context: &mut Context<'_>) -> u32 {
+        _ = context.transaction(self, |book, _| book.look_up());
+        assert_eq!(self.cache.0, 0);
+        self.next
+    }
+
     pub fn set_lucky(&mut self, number: u8) {
         self.lucky = Lucky(number);
     }
@@ -416,6 +423,12 @@ fn a_method_with_a_reading_name_may_still_change_its_field() {
         let reply = book.call(&BookRequest::LookUp);
         assert!(matches!(reply, Some(BookReply::LookUp(Err(1)))));
     }
+}
+
+#[test]
+fn a_method_never_panics_over_the_changes_of_its_failed_transaction() {
+    let reply = book().call(&BookRequest::Recover);
+    assert!(matches!(reply, Some(BookReply::Recover(100))));
 }
 
 #[test]

@@ -2085,8 +2085,8 @@ fn run_query(
         None
     };
     let offer = show(calls.shown(body, || Running::Read), || catch(query));
-    offer.unwrap_or_else(|_| {
-        reply_writer::fail_read(reply, counters);
+    offer.unwrap_or_else(|message| {
+        reply_writer::fail_read(&message, reply, counters);
         None
     })
 }

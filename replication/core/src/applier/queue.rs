@@ -1,7 +1,6 @@
 //! The execution loop, which every driver of an [`Applier`] runs.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use super::scheduler::Route;
 use super::{Applier, ApplyPanic, Effect, SchedulerAction, ShouldContinue, Ticket, Transmit, Work};

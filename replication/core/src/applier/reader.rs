@@ -76,8 +76,8 @@ impl Reader {
         send: &mut Transmit<'_>,
     ) -> Finished {
         let reply = result.reply;
-        if result.panic.is_some() {
-            reply_writer::fail_read(reply, counters);
+        if let Some(message) = &result.panic {
+            reply_writer::fail_read(message, reply, counters);
         }
 
         match self {

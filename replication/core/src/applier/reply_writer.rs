@@ -509,9 +509,9 @@ pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
     }
 }
 
-pub(super) fn fail_read(reply: &mut Reply, counters: &mut ApplierCounters) {
+pub(super) fn fail_read(message: &str, reply: &mut Reply, counters: &mut ApplierCounters) {
     counters.reads_panicked += 1;
-    reply.fail_read_with_panic();
+    reply.fail_read_with_panic(message);
 }
 
 #[cfg(test)]

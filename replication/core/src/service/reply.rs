@@ -12,6 +12,8 @@ pub struct Reply {
     kind: Kind,
     /// Whether rolling the call back took a rebuild, which only concerns this node.
     was_rebuilt: bool,
+    /// The message of the last read that panicked, which is never sent.
+    panic: Box<str>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +37,7 @@ impl Reply {
             overflowed: false,
             kind: Kind::Success,
             was_rebuilt: false,
+            panic: Box::default(),
         }
     }
 
@@ -78,9 +81,16 @@ impl Reply {
     }
 
     /// The panic's message may quote data that the caller must not see.
-    pub(crate) fn fail_read_with_panic(&mut self) {
+    pub(crate) fn fail_read_with_panic(&mut self, message: &str) {
+        self.panic = message.into();
         let text = format!("{QUERY_PANICKED}the node's log has the details");
         self.replace(Kind::Error, &text);
+    }
+
+    /// Returns the message of the last read that panicked.
+    #[doc(hidden)]
+    pub fn panic_message(&self) -> &str {
+        &self.panic
     }
 
     pub(crate) fn fail_as_presumed(&mut self) {

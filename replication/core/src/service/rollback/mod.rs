@@ -154,7 +154,7 @@ impl Rollback {
             }
             (result, outcome) => {
                 _ = marks.discard();
-                let ended = result.map(|()| outcome);
+                let ended = conclude(result, outcome);
                 self.settle(
                     service,
                     call,
@@ -182,6 +182,7 @@ impl Rollback {
                 Ok(Outcome::NeedsImages) => Some(Plan::WITH_IMAGES),
                 Ok(Outcome::Unrestored(last))
                     if cfg!(panic = "unwind")
+                        && plan.stops_at == 0
                         && last.progress == context.progress()
                         && Image::of(service).is_ok_and(|now| now == last.state) =>
                 {
@@ -216,11 +217,7 @@ impl Rollback {
             context.begin_attempt::<S>(call, plan);
             let result = catch_unwind(AssertUnwindSafe(|| execute(service, context)));
             let outcome = context.end_attempt();
-            ended = match result {
-                Err(panic) if !panic.is::<Stop>() => Err(panic),
-                _ if plan.stops_at > 0 => Ok(Outcome::Done),
-                _ => Ok(outcome),
-            };
+            ended = conclude(result, outcome);
         }
     }
 
@@ -309,5 +306,14 @@ impl Rollback {
         self.journal.clear(2 * JOURNAL_BYTES_MIN);
         self.rows.clear();
         self.replay_time = Duration::ZERO;
+    }
+}
+
+fn conclude(result: Result<(), Panic>, outcome: Outcome) -> Result<Outcome, Panic> {
+    match (result, outcome) {
+        (Err(panic), _) if panic.is::<Stop>() => Ok(Outcome::Done),
+        // The call went on with fields that should have been restored, so its panic proves nothing.
+        (_, Outcome::NeedsImages) => Ok(Outcome::NeedsImages),
+        (result, outcome) => result.map(|()| outcome),
     }
 }

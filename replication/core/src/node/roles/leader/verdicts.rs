@@ -176,7 +176,10 @@ impl Verdicts {
             return None;
         }
 
-        let is_presumed = has_silent || earlier.contains(Skip::PRESUMED);
+        // An operator may have removed a member that we were waiting for.
+        let mut former = log.membership_at(index).members.keys();
+        let has_lost_member = former.any(|member| !membership.members.contains_key(member));
+        let is_presumed = has_silent || has_lost_member || earlier.contains(Skip::PRESUMED);
         let flags = if is_presumed {
             Skip::PRESUMED
         } else {
