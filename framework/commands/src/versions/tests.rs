@@ -1,4 +1,4 @@
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -484,7 +484,19 @@ fn a_migration_must_be_deterministic_and_is_needed_until_the_file_is_deleted() {
 #[test]
 fn the_order_of_a_hash_table_matters_only_in_the_results_of_writes() {
     #[derive(Default, Serialize, Deserialize)]
-    struct Hashed<const IS_LEGAL: bool>(HashMap<u32, u32>, HashSet<u32>);
+    struct Hashed<const IS_LEGAL: bool>(
+        #[serde(deserialize_with = "via::<BTreeMap<u32, u32>, _, _>")] HashMap<u32, u32>,
+        #[serde(deserialize_with = "via::<Vec<u32>, _, _>")] HashSet<u32>,
+    );
+    /// Hides the collection from the check of the service's types.
+    fn via<'de, Via, T, D>(from: D) -> Result<T, D::Error>
+    where
+        Via: Deserialize<'de> + IntoIterator,
+        T: FromIterator<Via::Item>,
+        D: serde::Deserializer<'de>,
+    {
+        Via::deserialize(from).map(T::from_iter)
+    }
     impl<const IS_LEGAL: bool> Hashed<IS_LEGAL> {
         fn add(&mut self, number: u32) -> u32 {
             self.1.insert(number);

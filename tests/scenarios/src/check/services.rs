@@ -400,9 +400,13 @@ fn a_panic_is_reported_with_its_request() {
     );
 }
 
-/// Keeps its state in a `HashMap`, so snapshots differ between replicas.
+/// Hides a `HashMap` from the check of its types, so snapshots differ between replicas.
 #[derive(Default, Serialize, Deserialize)]
-struct Votes(HashMap<u8, u64>);
+struct Votes(#[serde(deserialize_with = "via_btree_map")] HashMap<u8, u64>);
+
+fn via_btree_map<'de, D: serde::Deserializer<'de>>(from: D) -> Result<HashMap<u8, u64>, D::Error> {
+    BTreeMap::<u8, u64>::deserialize(from).map(HashMap::from_iter)
+}
 
 impl Service for Votes {
     type Request = u8;

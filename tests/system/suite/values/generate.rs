@@ -1,6 +1,6 @@
 //! Random values that favor the edge cases of their types.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::CString;
 use std::marker::PhantomData;
 use std::net::{IpAddr, SocketAddr};
@@ -37,7 +37,7 @@ pub(super) fn one_of_each(r: &mut SmallRng) -> Vec<Sample> {
             any(r),
             any(r),
             // With more entries, the order would differ between processes.
-            HashMap::from([any(r)]),
+            BTreeMap::from([any(r)]),
             floats.into_iter().map(|(a, b)| (b.into(), a)).collect(),
         ),
         Sample::CompoundKeys(any(r), any(r), any(r), any(r), any(r)),

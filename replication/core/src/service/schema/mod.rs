@@ -30,8 +30,8 @@ pub(crate) use defaults::Defaults;
 pub(crate) use generate::generate;
 pub(crate) use known::Known;
 pub(crate) use read::{decode_older, uses_only_old_variants};
-pub(crate) use trace::Traced;
 pub use trace::samples_of;
+pub(crate) use trace::{HashedPart, Traced, sample_at};
 pub(crate) use write::{NEW_VARIANT, encode_older, visit_tables};
 
 /// The structure of a serde type, as a graph of [`Shape`]s. Recursive types form cycles.

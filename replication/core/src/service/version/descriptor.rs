@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::ClientHello;
+use super::{ClientHello, hash_maps};
 use crate::Format;
 use crate::mixing::mix_bytes;
 use crate::panics::lock;
@@ -293,12 +293,14 @@ impl Schemas {
         };
 
         let [requests, replies, events] = MESSAGE_KINDS.map(|(role, _)| role);
-        let messages = [
-            accept(requests, &Known::of::<S::Request>().traced)?.schema,
-            accept(replies, &Known::of::<S::Reply>().traced)?.schema,
-            accept(events, &Known::of::<S::Event>().traced)?.schema,
-        ];
+        let requests = accept(requests, &Known::of::<S::Request>().traced)?;
+        let replies = accept(replies, &Known::of::<S::Reply>().traced)?;
+        let events = accept(events, &Known::of::<S::Event>().traced)?;
         let state = accept("state", &Schema::of_state::<S>())?;
+
+        let flaw =
+            flaw.or_else(|| hash_maps::find_flaw::<S>([&requests, &replies, &events, &state]));
+        let messages = [requests.schema, replies.schema, events.schema];
         Ok(TracedService {
             schemas: Arc::new(Self {
                 messages,

@@ -5,6 +5,7 @@
 
 mod client_hello;
 mod descriptor;
+mod hash_maps;
 mod migration;
 mod older;
 #[cfg(test)]

@@ -250,7 +250,8 @@ impl Versions {
         self.own().version()
     }
 
-    /// Fails if some values of the binary's own version would not survive their encoding.
+    /// Fails if some values of the binary's own version would not survive their encoding, or if
+    /// writes use a hash map.
     ///
     /// Such a *flawed* build may not found a cluster, or run in format 2. It does run in a cluster
     /// of format 1, whose nodes may have had the flaw all along, and hold the only copy of the data.

@@ -1,7 +1,7 @@
 //! A service that stores values of many shapes, with every serde attribute that a service may use.
 //! The `values` test includes this file too, for its client.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::CString;
 use std::marker::PhantomData;
 use std::net::{IpAddr, SocketAddr};
@@ -78,7 +78,7 @@ pub(super) enum Sample {
     PlainKeys(
         BTreeMap<i128, bool>,
         BTreeMap<bool, char>,
-        HashMap<Uuid, u8>,
+        BTreeMap<Uuid, u8>,
         BTreeMap<Float, u8>,
     ),
     CompoundKeys(

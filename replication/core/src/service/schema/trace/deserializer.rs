@@ -60,7 +60,11 @@ impl<'a> SlotDeserializer<'a> {
     }
 
     fn enter_compound_for<'de, V: Visitor<'de>>(self, layout: Layout) -> CompoundAccess<'a> {
-        self.enter_compound(layout, Some(type_name::<(V, V::Value)>()))
+        let parts = self.enter_compound(layout, Some(type_name::<(V, V::Value)>()));
+        parts
+            .tracer
+            .record_value_type(parts.id, type_name::<V::Value>());
+        parts
     }
 }
 

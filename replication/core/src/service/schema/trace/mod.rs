@@ -39,6 +39,18 @@ pub(crate) struct Traced {
     pub(crate) flaw: Option<String>,
     /// Whether a value may change behind a shared reference, other than in a table's rows.
     pub(crate) has_cells: bool,
+    pub(crate) hashed_parts: Vec<HashedPart>,
+    /// One route to each part of the type.
+    pub(crate) routes: Vec<Vec<usize>>,
+}
+
+/// A `HashMap` or `HashSet` inside a type.
+#[derive(Clone)]
+pub(crate) struct HashedPart {
+    /// Which of the two it is.
+    pub(crate) name: &'static str,
+    pub(crate) place: String,
+    pub(crate) route: Vec<usize>,
 }
 
 /// Traces the postcard schema of `T` and its table types, and checks that postcard can round-trip
@@ -63,6 +75,8 @@ pub(super) fn trace_binary<T: Message>(check_tables: bool) -> Result<Traced, Str
         Ok(Traced {
             flaw: round_trip::find_flaw::<T>(&mut tracer, &schema, flaw)?,
             has_cells: tracer.has_cells(&run_pass::<T>),
+            hashed_parts: tracer.hashed_parts(),
+            routes: Vec::from_iter(tracer.routes().into_iter().map(|(route, _)| route)),
             schema,
             tables,
         })
@@ -79,6 +93,14 @@ pub fn samples_of<T: Message>() -> Vec<(T, String)> {
         Style::Omitted,
     ];
     round_trip::samples(&mut explore::<T>(false), &styles).collect()
+}
+
+/// Generates a value that has the part at `route`.
+pub(crate) fn sample_at<T: Message>(route: &[usize]) -> Option<T> {
+    let _rules = Rules::enter(Format::FIRST);
+    scope::provide(Vec::new(), || {
+        round_trip::sample(&mut explore::<T>(false), route, Style::Plain)
+    })
 }
 
 fn self_describing_error(place: &str, rust_type: &str) -> String {

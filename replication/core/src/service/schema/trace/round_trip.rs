@@ -58,11 +58,13 @@ pub(super) fn samples<T: Message>(
     let routes = tracer.routes().into_iter();
     let passes = routes.flat_map(|route| styles.iter().map(move |style| (route.clone(), *style)));
 
-    passes.filter_map(|((route, slot_name), style)| {
-        let sample = tracer.run_passes(&route, Goal::Sample(style), |tracer, location| {
-            SlotDeserializer::enter(tracer, location, |de| T::deserialize(de))
-        })?;
-        Some((sample, slot_name))
+    passes
+        .filter_map(|((route, slot_name), style)| Some((sample(tracer, &route, style)?, slot_name)))
+}
+
+pub(super) fn sample<T: Message>(tracer: &mut Tracer, route: &[usize], style: Style) -> Option<T> {
+    tracer.run_passes(route, Goal::Sample(style), |tracer, location| {
+        SlotDeserializer::enter(tracer, location, |de| T::deserialize(de))
     })
 }
 

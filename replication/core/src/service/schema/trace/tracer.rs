@@ -1,9 +1,10 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use super::HashedPart;
 use super::refused::Refused;
 use super::samples::{Sample, Style, VARIATIONS_MAX};
-use super::type_names::mentions_cell;
+use super::type_names::{hashed_collection, mentions_cell};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
 use crate::service::table::TableType;
 
@@ -80,6 +81,8 @@ struct Compound {
     /// One slot is reserved per name, so aliases leave the last ones unused.
     slots: Range<SlotId>,
     found_in: SlotId,
+    /// The Rust type that its visitor builds, or empty for the fields of a variant.
+    value_type: &'static str,
     /// One per name, and equal for aliases. `None` if the type doesn't accept the name as input.
     identities: Vec<Option<u64>>,
     has_default: Vec<Option<bool>>,
@@ -393,6 +396,10 @@ impl Tracer {
         self.record(slot, Content::Varying);
     }
 
+    pub(super) fn record_value_type(&mut self, id: CompoundId, value_type: &'static str) {
+        self.compounds[id].value_type = value_type;
+    }
+
     pub(super) fn record_table(&mut self, id: CompoundId, table: TableType) {
         self.tables.insert(id, table);
     }
@@ -439,6 +446,7 @@ impl Tracer {
             layout,
             slots,
             found_in,
+            value_type: "",
             identities: vec![None; name_count],
             has_default: vec![None; name_count],
         });
@@ -535,6 +543,46 @@ impl Tracer {
         reached
             .map(|slot| (self.route_to(slot), self.describe_slot(slot)))
             .collect()
+    }
+
+    /// Lists the hash maps and sets. One that several variants of the outermost enums lead to is
+    /// listed for each of them, because those variants may be different kinds of request.
+    pub(super) fn hashed_parts(&self) -> Vec<HashedPart> {
+        /// How many nested enums may tell a read from a write.
+        const CHOICES_MAX: usize = 2;
+
+        let is_hashed = |it: &Compound| hashed_collection(it.value_type).is_some();
+        if !self.compounds.iter().any(is_hashed) {
+            return Vec::new();
+        }
+
+        let mut found = Vec::new();
+        let mut visited = BTreeSet::new();
+        let mut stack = vec![(ROOT, Vec::new(), Vec::new())];
+        while let Some((slot, route, choices)) = stack.pop() {
+            let Content::Compound(id) = self.slots[slot].content else {
+                continue;
+            };
+            let compound = &self.compounds[id];
+            if let Some(name) = hashed_collection(compound.value_type) {
+                let place = self.describe_slot(slot);
+                found.push(HashedPart { name, place, route });
+                continue;
+            }
+            if !visited.insert((id, choices.clone())) {
+                continue;
+            }
+
+            let is_choice =
+                matches!(compound.layout, Layout::Enum(..)) && choices.len() < CHOICES_MAX;
+            for position in (0..self.part_count(id)).rev() {
+                let slot = compound.slots.start + position;
+                let mut choices = choices.clone();
+                choices.extend(is_choice.then_some(slot));
+                stack.push((slot, [&route[..], &[position]].concat(), choices));
+            }
+        }
+        found
     }
 
     fn describe_slot(&self, slot: SlotId) -> String {

@@ -39,3 +39,17 @@ fn is_cell(path: &str) -> bool {
         || NAMES.iter().any(|known| name.ends_with(known))
         || name.starts_with("Atomic")
 }
+
+/// Returns `HashMap` or `HashSet` if `name` is that type of the standard library or `hashbrown`.
+///
+/// The hasher doesn't matter. Even with a fixed one, the order depends on the map's history, which
+/// a snapshot doesn't preserve.
+pub(super) fn hashed_collection(name: &str) -> Option<&'static str> {
+    let (path, _) = name.split_once('<')?;
+    let (crate_name, _) = path.split_once("::")?;
+    let (_, last) = path.rsplit_once("::")?;
+    let is_known = ["std", "alloc", "hashbrown"].contains(&crate_name);
+    ["HashMap", "HashSet"]
+        .into_iter()
+        .find(|collection| is_known && last == *collection)
+}
