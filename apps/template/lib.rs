@@ -9,11 +9,12 @@
 pub const MAIN: &str = include_str!("main.rs");
 
 /// The path and contents of every file in the project.
-pub const FILES: [(&str, &str); 6] = [
+pub const FILES: [(&str, &str); 7] = [
     ("Cargo.toml", include_str!("manifest.toml")),
     ("README.md", include_str!("README.md")),
     ("src/main.rs", MAIN),
     ("versions/1.txt", include_str!("versions/1.txt")),
     (".cargo/audit.toml", include_str!("audit.toml")),
+    ("clippy.toml", include_str!("lints.toml")),
     (".gitignore", "/target\n/book-data\n*.key\n"),
 ];

@@ -11,7 +11,7 @@ use crate::companion::{Companion, Purpose};
 use crate::marks::{self, Helpers};
 use crate::method::{Form, Method, remove_attributes, typed_parameters};
 use crate::types::{as_path, is_plain_context, is_write_context};
-use crate::{lints, transactions};
+use crate::{determinism, lints, transactions};
 
 /// The functions that move to the `Service` implementation unchanged.
 const CALLBACKS: [&str; 8] = [
@@ -44,6 +44,7 @@ impl Block {
     /// Fails only if nothing can be generated. Other mistakes go to [`errors`](Self::errors).
     pub(crate) fn parse(mut inherent: ItemImpl) -> Result<Self> {
         let allowed_lints = lints::allowed_in(&inherent);
+        let nondeterminism = determinism::check(&inherent);
         let items = std::mem::take(&mut inherent.items);
         let helpers = Helpers::of(&items);
         let mut block = Self {
@@ -62,6 +63,7 @@ impl Block {
             }
         }
         block.check();
+        block.errors.extend(nondeterminism);
 
         for item in block
             .inherent

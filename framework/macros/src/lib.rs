@@ -12,6 +12,7 @@ mod block;
 mod clients;
 mod companion;
 mod conditions;
+mod determinism;
 mod dispatch;
 mod lints;
 mod marks;

@@ -67,7 +67,7 @@ impl Method {
 
         check_signature(&sig)?;
         let since = parse_since(&attrs)?.unwrap_or(1);
-        let is_write = sig.receiver().and_then(borrows_mutably) == Some(true);
+        let is_write = is_write(&sig);
         let over_quota = find(&attrs, "over_quota");
         if let Some(attribute) = over_quota.filter(|_| !is_write) {
             let message = "only writes need this, because the quota never refuses a read";
@@ -429,4 +429,9 @@ fn find<'a>(attributes: &'a [Attribute], name: &str) -> Option<&'a Attribute> {
 fn filter(attributes: &[Attribute], name: &str) -> Vec<Attribute> {
     let matching = attributes.iter().filter(|it| it.path().is_ident(name));
     matching.cloned().collect()
+}
+
+/// Whether the function takes `&mut self`.
+pub(crate) fn is_write(signature: &Signature) -> bool {
+    signature.receiver().and_then(borrows_mutably) == Some(true)
 }

@@ -205,6 +205,11 @@ fn a_new_project_can_depend_on_git_and_has_the_exception_for_cargo_audit() {
         Some(url)
     );
     assert_eq!(
+        read("Cargo.toml")["profile"]["release"]["overflow-checks"],
+        true.into()
+    );
+    assert!(read("clippy.toml")["disallowed-methods"].is_array());
+    assert_eq!(
         read(".cargo/audit.toml")["advisories"]["ignore"],
         vec!["RUSTSEC-2024-0437"].into()
     );
