@@ -1331,18 +1331,18 @@ impl Applier {
 
         let index = self.applied();
         let sessions = self.sessions();
-        let context = self.replicated.context(
+        let mut context = self.replicated.context(
             self.replicated.last_number(),
             sessions.time(),
             sessions.caller(request),
         );
         let reply = self.reply_writer.cleared_reply();
         self.running_reads.enter(request);
-        let (offer, expiry) = time_use::observe(|| {
+        let (offer, expiry) = time_use::observe(&mut context, |context| {
             run_query(
                 (self.replicated.service(), &self.calls),
                 Some(&self.slow_reads),
-                &context,
+                context,
                 body,
                 reply,
                 &mut self.counters,

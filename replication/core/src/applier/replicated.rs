@@ -25,6 +25,7 @@ use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::{mix, mix_bytes};
 use crate::panics::catch;
 use crate::restore::RestoreError;
+use crate::service::time_use::Observer;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions,
     QueryContext, Reply, SavedTimer, Seed, SessionEnd, Timeline, Timers, UnixTime,
@@ -318,6 +319,7 @@ impl Replicated {
             quota: self.quota_bytes,
             key_budget: self.key_budget,
             reply_max: self.settings.reply_max as u32,
+            observer: Observer::NONE,
         }
     }
 

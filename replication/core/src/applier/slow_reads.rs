@@ -68,9 +68,9 @@ impl SlowRead {
             return;
         }
 
-        let query = || catch(|| view(reader.body(), &self.context, &mut self.reply)).err();
+        let query = |context: &_| catch(|| view(reader.body(), context, &mut self.reply)).err();
         (self.panic, self.expiry) = show(self.signal.as_ref().map(Signal::borrow), || {
-            time_use::observe(query)
+            time_use::observe(&mut self.context, query)
         });
     }
 

@@ -14,7 +14,7 @@ use super::audit::{self, Mistake};
 use super::codec::{Message, encode_event};
 use super::random::Random;
 use super::rollback::{Attempt, Call, Image, Outcome, Plan, Progress, Stop, Unrestored};
-use super::time_use;
+use super::time_use::Observer;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
@@ -82,6 +82,7 @@ pub struct QueryContext {
     /// The space for idempotency keys in bytes, or `None` in format 1.
     pub(crate) key_budget: Option<NonZeroU64>,
     pub(crate) reply_max: u32,
+    pub(crate) observer: Observer,
 }
 
 /// A serializable [`QueryContext`], so that another process can replay a call.
@@ -106,6 +107,8 @@ struct ContextFields {
     quota: u64,
     key_budget: Option<NonZeroU64>,
     reply_max: u32,
+    #[serde(skip)]
+    observer: Observer,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -139,6 +142,7 @@ impl QueryContext {
             quota: u64::MAX,
             key_budget: Some(NonZeroU64::MAX),
             reply_max: 64 << 10,
+            observer: Observer::NONE,
         }
     }
 
@@ -354,11 +358,11 @@ impl QueryContext {
     /// # Cost in a read
     /// Only log entries advance the time, so a read that calls this is executed again after a new
     /// entry, which costs a disk sync on a durable cluster. Prefer
-    /// [`has_passed`](Self::has_passed), and call either method only on the thread that runs
-    /// `query`. The same applies to [`wall_clock`](Self::wall_clock) and [`seed`](Self::seed).
+    /// [`has_passed`](Self::has_passed). The same cost applies to
+    /// [`wall_clock`](Self::wall_clock) and [`seed`](Self::seed).
     #[inline]
     pub fn now(&self) -> Instant {
-        time_use::expire_at(Instant::ZERO);
+        self.observer.expire_at(Instant::ZERO);
         self.now
     }
 
@@ -378,7 +382,7 @@ impl QueryContext {
         // Log time never goes backwards, so only a "not yet" can become stale.
         let has_passed = deadline <= self.now;
         if !has_passed {
-            time_use::expire_at(deadline);
+            self.observer.expire_at(deadline);
         }
         has_passed
     }
@@ -945,6 +949,7 @@ mod tests {
             quota: u64::MAX,
             key_budget: Some(NonZeroU64::MAX),
             reply_max: u32::MAX,
+            observer: Observer::NONE,
         });
 
         let bytes = encode(&largest);

@@ -272,8 +272,9 @@ impl Machine for Observed {
             reply_max: reply.remaining(),
         };
         self.recorded_calls.borrow_mut().has_unfinished_read = true;
-        let query = || reporting_panics(log, &call, || self.machine.query(request, context, reply));
-        let ((), expiry) = time_use::observe(query);
+        let ((), expiry) = time_use::observe(&mut { *context }, |context| {
+            reporting_panics(log, &call, || self.machine.query(request, context, reply));
+        });
         let done = CallOutput {
             result: CallResult::of(reply),
             messages: Vec::new(),

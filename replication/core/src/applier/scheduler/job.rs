@@ -84,16 +84,18 @@ impl Job {
         } else {
             Class::Read
         };
-        let mut context = Context::new(self.task.context, &mut self.effects);
         let loan = self.task.loan.as_mut().expect("a job runs once");
         let _metered = self.task.meter.as_ref().map(Meter::enter);
         let growth_before = scope::growth();
 
-        let execute =
-            || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
+        let execute = |context: &QueryContext| {
+            let mut context = Context::new(*context, &mut self.effects);
+            catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err()
+        };
         let signal = self.task.signal.as_ref().map(Signal::borrow);
+        let context = &mut self.task.context;
         let panic;
-        (panic, self.expiry) = show(signal, || time_use::observe(execute));
+        (panic, self.expiry) = show(signal, || time_use::observe(context, execute));
         self.panic = panic.map(|message| Panic::caught(Cause::Write, message));
         self.table_growth = scope::growth() - growth_before;
     }
