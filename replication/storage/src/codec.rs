@@ -41,6 +41,10 @@ const KNOWN_FLAGS: u16 = 2 * FLAG_SUMMARY - 1;
 const HASH_HAS_STATE: u8 = 1;
 const HASH_HELD: u8 = 2;
 const HASH_OF_TABLES: u8 = 4;
+/// The item adds a hash of the plain fields, in place of `state`, to the item before it. Only
+/// format 2 has these. They have the usual length, so release 0.1 refuses the store for its format
+/// instead of finding it damaged.
+const HASH_OF_FIELDS: u8 = 8;
 
 /// Maximum length of a batch without its variable-length lists.
 const HEAD_LEN: usize = 74;
@@ -139,18 +143,25 @@ pub(super) fn encode(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<
 
 fn put_hashes(hashes: &ConfirmedHashes, to: &mut Vec<u8>) {
     let flag = |is_set, flag| if is_set { flag } else { 0 };
-    to.put_u16(hashes.iter().len() as u16);
+    let with_fields = hashes.iter().filter(|(hash, _)| hash.fields.is_some());
+    to.put_u16((hashes.iter().len() + with_fields.count()) as u16);
     for (hash, outcome) in hashes.iter() {
-        to.put_u64(hash.index);
-        to.put_u64(hash.replies);
-        to.put_u32(hash.build_info.version);
-        to.put_u64(hash.build_info.build);
-        to.put_u8(
-            flag(hash.state.is_some(), HASH_HAS_STATE)
-                | flag(outcome == Outcome::Held, HASH_HELD)
-                | flag(hash.is_table_hash, HASH_OF_TABLES),
-        );
-        to.put_u64(hash.state.unwrap_or(0));
+        let mut put_item = |flags, state| {
+            to.put_u64(hash.index);
+            to.put_u64(hash.replies);
+            to.put_u32(hash.build_info.version);
+            to.put_u64(hash.build_info.build);
+            to.put_u8(flags);
+            to.put_u64(state);
+        };
+
+        let flags = flag(hash.state.is_some(), HASH_HAS_STATE)
+            | flag(outcome == Outcome::Held, HASH_HELD)
+            | flag(hash.is_table_hash, HASH_OF_TABLES);
+        put_item(flags, hash.state.unwrap_or(0));
+        if let Some(fields) = hash.fields {
+            put_item(HASH_OF_FIELDS, fields);
+        }
     }
 }
 
@@ -272,9 +283,17 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
         let flags = from.try_get_u8().ok()?;
         let state = from.try_get_u64().ok()?;
 
+        if flags & HASH_OF_FIELDS != 0 {
+            let (hash, outcome) = hashes.iter().next_back()?;
+            let fields = Some(state);
+            hashes.push(StateHash { fields, ..hash }, outcome);
+            continue;
+        }
+
         let hash = StateHash {
             index,
             replies,
+            fields: None,
             state: (flags & HASH_HAS_STATE != 0).then_some(state),
             is_table_hash: flags & HASH_OF_TABLES != 0,
             build_info,
@@ -382,6 +401,7 @@ pub(super) mod tests {
                 replies,
                 state,
                 is_table_hash: build % 2 == 1,
+                fields: (build % 3 == 0).then_some(!replies),
                 build_info: BuildInfo { version, build },
             },
         );

@@ -66,9 +66,15 @@ const VOLUME_NAMES: [&str; 8] = [
 /// Prefix of directories holding data that a node has set aside.
 pub const STALE_STORE: &str = "old-copy-of-incarnation-";
 
+/// The subdirectory with the state that a replica last gave up in a dispute.
+pub const DISPUTED_STATE: &str = "disputed-state";
+
 /// Whether this name can appear in a directory that is otherwise unused.
 pub fn is_volume_metadata(name: &str) -> bool {
-    name.starts_with('.') || name.starts_with(STALE_STORE) || VOLUME_NAMES.contains(&name)
+    name.starts_with('.')
+        || name.starts_with(STALE_STORE)
+        || name == DISPUTED_STATE
+        || VOLUME_NAMES.contains(&name)
 }
 
 /// Lists a directory, which may be missing, skipping hidden files and the likes of `lost+found`.

@@ -898,6 +898,11 @@ impl Checkers {
         let id = me.node();
         let consensus = node.consensus();
         if let Some(index) = node.diverged_at() {
+            // Without a quorum of intact states, followers adopt the leader's by themselves.
+            let is_intact = |member: MemberId| !self.same_state.is_damaged(member.node());
+            if !node.consensus().membership().is_quorum(is_intact) {
+                self.on_adopt_leader_state(id);
+            }
             self.same_state.check_distrust(id, index)?;
         }
         if consensus.is_leader() {

@@ -46,6 +46,10 @@ impl SameState {
         self.damaged.insert(node);
     }
 
+    pub(super) fn is_damaged(&self, node: NodeId) -> bool {
+        self.damaged.contains(&node)
+    }
+
     /// Checks that an injected fault explains why a node distrusts its state at `index`.
     ///
     /// A healthy node may also do so if two others are corrupted, or if it was told to adopt a

@@ -301,6 +301,7 @@ fn internal_summary(envelope: &Envelope, message: &Message) -> String {
         Message::Locate(_) => "asks whether the member has moved here".to_owned(),
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),
         Message::StateHash(state) if state.index == 0 => "has stored more".to_owned(),
+        Message::FieldHash(fields) => format!("fields after entry {}", fields.index),
         Message::StateHash(state) => format!(
             "state after entry {}: hash {:016x}",
             state.index, state.replies

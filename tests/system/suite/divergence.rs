@@ -1,15 +1,17 @@
-//! An operator chooses between three replicas that all have different states.
+//! An operator chooses between two replicas that differ while the third is down.
 
 use hovercraft::service::{Bytes, Reply, StateMachine};
-use hovercraft::{Class, Context, QueryContext};
+use hovercraft::{Class, Context, NodeId, QueryContext};
 use hovercraft_core::service::BoxError;
 use hovercraft_runtime::client::Client;
 use system_tests::nodes::Nodes;
-use system_tests::{local_config, run, until};
+use system_tests::{cheapest_disk_durability, local_config, run, until};
 
 #[test]
 fn an_operator_chooses_the_state_if_no_majority_agrees() {
-    let nodes = Nodes::new(local_config(3));
+    let mut config = local_config(3);
+    config.durability = Some(cheapest_disk_durability());
+    let nodes = Nodes::new(config);
     let start = |id| {
         hovercraft::Node::spawn(&nodes.config, id, "stamp", move || Stamp {
             own: id.0 as u8,
@@ -17,7 +19,7 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
         })
         .unwrap()
     };
-    let _running: Vec<_> = nodes
+    let mut running: Vec<_> = nodes
         .config
         .nodes
         .iter()
@@ -33,6 +35,7 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
             .contains("no replica is waiting for a decision")
     );
 
+    drop(running.pop());
     let mut client: Client = Client::connect(&nodes.config.client_options()).unwrap();
     client.call(b"write").unwrap();
     let path = nodes.path();
@@ -60,6 +63,13 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
             Ok(Bytes::from_static(&[2]))
         );
     }
+
+    let kept = nodes
+        .config
+        .node_dir(NodeId(1))
+        .unwrap()
+        .join("disputed-state");
+    assert_eq!(std::fs::read_dir(kept).unwrap().count(), 1);
 }
 
 /// A service whose writes store a number that differs on each node.

@@ -190,6 +190,12 @@ fn check_divergence(node: &Activity) -> Option<Finding> {
     } else if let Some(index) = node.now.disputed_at {
         let what = format!("n{id} finds no majority for any state at entry {index}");
         (Critical, what)
+    } else if let Some(index) = node.now.fields_differ_at {
+        let what = format!(
+            "the fields of n{id} differ from another replica's at entry {index}, which keeps the \
+             cluster in format 1"
+        );
+        (Critical, what)
     } else {
         let times = node.value("node.states_diverged");
         if times == 0 {
@@ -207,7 +213,7 @@ fn check_divergence(node: &Activity) -> Option<Finding> {
                 .todo("Read the node's log."),
         );
     };
-    let next_step = match node.now.disputed_at {
+    let next_step = match node.now.disputed_at.or(node.now.fields_differ_at) {
         Some(_) => {
             " If all nodes are running, choose the correct state with `hovercraft cluster \
              accept-state NODE`."

@@ -58,7 +58,12 @@ fn node_gauges(report: &StatusReport) -> NodeGauges {
             .missing_space
             .as_ref()
             .map_or(0, |missing| missing.bytes),
-        diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
+        diverged: report
+            .diverged_at
+            .or(report.disputed_at)
+            .or(report.fields_differ_at)
+            .is_some()
+            .into(),
         clock_refused: report.refuses_clock().into(),
         build_version: report.build_version.into(),
         active_version: report.active_version.into(),

@@ -112,6 +112,7 @@ impl ConfirmedHash {
             replies: self.replies,
             state: self.state,
             is_table_hash: self.is_of_tables,
+            fields: None,
             ..local
         };
         !local.contradicts(&confirmed)

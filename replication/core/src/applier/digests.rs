@@ -26,6 +26,26 @@ pub struct StateDigest {
     /// Whether `state` is the library's [table hash](crate::table::Summary) rather than the
     /// service's own.
     pub is_table_hash: bool,
+    /// The hash of the service's plain fields.
+    pub fields: FieldDigest,
+}
+
+/// What a [`StateDigest`] says about a typed service's fields outside its tables.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FieldDigest {
+    /// They weren't examined this time.
+    Skipped,
+    /// Replicas don't compare them, usually because the service hashes its own state.
+    Absent,
+    /// They were encoded in the active version's layout, so all builds agree on the result.
+    Hashed {
+        /// Hash of the encoding.
+        hash: u64,
+        /// Its length in bytes.
+        len: usize,
+        /// `false` in format 1, where a difference is only reported.
+        is_binding: bool,
+    },
 }
 
 impl StateDigest {
@@ -44,6 +64,10 @@ impl StateDigest {
             replies: self.replies,
             state,
             is_table_hash: self.is_table_hash,
+            fields: match self.fields {
+                FieldDigest::Hashed { hash, .. } => Some(hash),
+                FieldDigest::Skipped | FieldDigest::Absent => None,
+            },
             build_info,
         }
     }
@@ -166,6 +190,29 @@ impl StateDigests {
         }
     }
 
+    /// Returns the newest index since `from` at which every voter has reported, and no hash has a
+    /// quorum. Waiting can't end such a dispute.
+    pub(crate) fn deadlock(
+        &self,
+        me: MemberId,
+        from: LogIndex,
+        members: &Membership,
+    ) -> Option<LogIndex> {
+        let is_deadlocked = |ours: &StateHash, select: &dyn Fn(&StateHash) -> Option<u64>| {
+            let has_reported = |voter| self.hash_at(voter, ours.index).and_then(select).is_some();
+            members.voters().all(has_reported)
+                && matches!(self.vote(ours, select, members), Vote::Split)
+        };
+
+        let newest_first = self.0.get(&me)?.iter().rev();
+        let mut recent = newest_first.take_while(|ours| ours.index >= from);
+        let found = recent.find(|ours| {
+            is_deadlocked(ours, &|hash| Some(hash.replies))
+                || is_deadlocked(ours, &|hash| hash.comparable_state(ours))
+        });
+        Some(found?.index)
+    }
+
     /// If an upgrade could explain a mismatch at `index`, returns a disagreeing member and its
     /// build.
     ///
@@ -253,6 +300,7 @@ mod tests {
             replies: 6,
             state: Some(7),
             is_table_hash: false,
+            fields: FieldDigest::Skipped,
         };
         let states =
             [1, 2].map(|version| digest.to_comparable(BuildInfo { version, build: 0 }).state);

@@ -44,7 +44,7 @@ use r2p2::wire::{ClientKey, ReplyStatus, Session};
 use r2p2::{Address, Handle};
 
 use crate::Format;
-pub use crate::applier::digests::StateDigest;
+pub use crate::applier::digests::{FieldDigest, StateDigest};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
 use crate::log::settings::{Settings, Skip};
@@ -346,8 +346,8 @@ impl Applier {
                     });
                 Effect::Retransmitted
             }
-            Work::Digest => {
-                self.compute_digest();
+            Work::Digest | Work::FullDigest => {
+                self.compute_digest(matches!(work, Work::FullDigest));
                 Effect::Hashed
             }
             Work::Reset => self.reset(),
@@ -372,14 +372,17 @@ impl Applier {
                 self.reply_writer.raise_epoch(epoch);
                 Effect::Membership
             }
-            work @ (Work::Snapshot(_) | Work::Install(_)) => {
+            work @ (Work::Snapshot(_) | Work::SetAside(_) | Work::Install(_)) => {
                 panic!("the caller must handle work that needs a snapshot store: {work:?}")
             }
         })
     }
 
-    fn compute_digest(&mut self) {
-        let (digest, premature) = self.replicated.digest();
+    fn compute_digest(&mut self, is_full: bool) {
+        let (mut digest, premature) = self.replicated.digest();
+        if is_full {
+            digest.fields = self.replicated.field_digest();
+        }
         // Digests are frequent, so log only when such a row first appears.
         if let Some(row) = &premature
             && !self.has_premature_row

@@ -71,6 +71,8 @@ pub enum Step<T> {
     Snapshot(Box<SnapshotRequest>),
     /// Tell the node that its snapshot wasn't saved, because the applier has halted.
     SnapshotSkipped,
+    /// Save a copy of the state, if there is a disk; see [`Work::SetAside`].
+    SetAside(Box<SnapshotRequest>),
     /// Replace the state; see [`Work::Install`].
     Install(SnapshotInfo),
     /// Nothing. A bundle has been replaced with its operations, to be scheduled one by one.
@@ -196,7 +198,12 @@ impl<T: Tag> WorkQueue<T> {
             _ if applier.must_wait_for_reads(work) => Route::Wait,
             _ => Route::Now,
         };
-        if !matches!(route, Route::Now) || matches!(work, Work::Snapshot(_) | Work::Install(_)) {
+        if !matches!(route, Route::Now)
+            || matches!(
+                work,
+                Work::Snapshot(_) | Work::SetAside(_) | Work::Install(_)
+            )
+        {
             return self.follow(route, applier, send);
         }
 
@@ -242,6 +249,7 @@ impl<T: Tag> WorkQueue<T> {
             Route::Now => match self.take_first().work {
                 Work::Snapshot(_) if applier.halted().is_some() => Step::SnapshotSkipped,
                 Work::Snapshot(wanted) => Step::Snapshot(Box::new(wanted)),
+                Work::SetAside(wanted) => Step::SetAside(Box::new(wanted)),
                 Work::Install(info) => Step::Install(info),
                 work => unreachable!("the applier executes {work:?}"),
             },

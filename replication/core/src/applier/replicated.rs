@@ -8,7 +8,7 @@ use r2p2::{Handle, Instant};
 
 use super::beacon::{Beacon, CallId, Running, show};
 use super::containment::{Containment, Fate};
-use super::digests::StateDigest;
+use super::digests::{FieldDigest, StateDigest};
 use super::failure::{Cause, Panic};
 use super::fingerprint::fingerprint;
 use super::frozen::{self, Frozen, Head, Sections, StoreVersion};
@@ -1030,8 +1030,26 @@ impl Replicated {
                 None => self.service_hash(),
             },
             is_table_hash: tables.is_some(),
+            fields: FieldDigest::Skipped,
         };
         (digest, tables.and_then(|tables| tables.premature))
+    }
+
+    /// Takes as long as encoding the fields. Like the service's own hash, it ignores a panic.
+    pub(super) fn field_digest(&self) -> FieldDigest {
+        // Builds encode the state alike only once a version is active.
+        if !self.has_logged_settings() {
+            return FieldDigest::Skipped;
+        }
+
+        match catch(|| self.service.plain_fields()) {
+            Ok(Some(bytes)) => FieldDigest::Hashed {
+                hash: mix_bytes(&bytes),
+                len: bytes.len(),
+                is_binding: self.settings.service.format() > Format::FIRST,
+            },
+            Ok(None) | Err(_) => FieldDigest::Absent,
+        }
     }
 
     fn hash_without_service(&self) -> u64 {

@@ -281,6 +281,11 @@ pub enum Work {
     Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_digest`](super::Applier::take_digest).
     Digest,
+    /// Like [`Digest`](Self::Digest), but also hash the service's plain fields.
+    FullDigest,
+    /// Save the state where it won't be loaded or removed, because another member's is about to
+    /// replace it.
+    SetAside(SnapshotRequest),
     /// Probe clients whose events have gone unacknowledged for a while. Leader only.
     Probe {
         /// The time on this node's clock.

@@ -94,6 +94,8 @@ pub enum Message {
     Behind(Behind),
     /// Hash of the sender's replicated state.
     StateHash(StateHash),
+    /// A replica's latest hash of its service's plain fields.
+    FieldHash(FieldHash),
     /// The sender's build, and any calls that have failed on it.
     ExecutionReport(ExecutionReport),
     /// Another member has executed this entry, so the receiver must fetch its state.
@@ -254,7 +256,7 @@ impl Message {
             Self::Stands(_) => "stands",
             Self::SlowService => "slow_service",
             Self::Behind(_) => "behind",
-            Self::StateHash(_) => "state_hash",
+            Self::StateHash(_) | Self::FieldHash(_) => "state_hash",
             Self::SnapshotFetch(_) => "snapshot_fetch",
             Self::SnapshotChunk(_) => "snapshot_chunk",
             Self::SnapshotMissing(_) => "snapshot_missing",
@@ -324,6 +326,7 @@ impl Message {
             Self::Behind(behind) => to.u64(behind.min),
             Self::Hold(hold) => hold.emit(&mut to),
             Self::StateHash(hash) => emit_state_hash(hash, &mut to),
+            Self::FieldHash(hash) => emit_field_hash(hash, &mut to),
             Self::SnapshotFetch(fetch) => fetch.emit(&mut to),
             Self::SnapshotChunk(chunk) => chunk.emit(&mut to),
             Self::SnapshotMissing(missing) => missing.emit(&mut to),
@@ -402,7 +405,7 @@ impl Message {
             kind::BEHIND => Self::Behind(Behind {
                 min: from.term_or_index()?,
             }),
-            kind::STATE_HASH => Self::StateHash(parse_state_hash(&mut from)?),
+            kind::STATE_HASH => parse_hash(&mut from)?,
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
             kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(source, &mut from)?),
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
@@ -450,7 +453,7 @@ impl Message {
             Self::Stands(_) => kind::STANDS,
             Self::SlowService => kind::SLOW_SERVICE,
             Self::Behind(_) => kind::BEHIND,
-            Self::StateHash(_) => kind::STATE_HASH,
+            Self::StateHash(_) | Self::FieldHash(_) => kind::STATE_HASH,
             Self::SnapshotFetch(_) => kind::SNAPSHOT_FETCH,
             Self::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
             Self::SnapshotMissing(_) => kind::SNAPSHOT_MISSING,
@@ -600,6 +603,28 @@ impl Refused {
 
 const HAS_STATE_FLAG: u8 = 0x01;
 const TABLES_FLAG: u8 = 0x02;
+const FIELDS_FLAG: u8 = 0x04;
+
+/// The hash of a typed service's fields outside its tables, after an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FieldHash {
+    /// Index of the entry.
+    pub index: LogIndex,
+    /// See [`FieldDigest`](crate::applier::FieldDigest).
+    pub hash: u64,
+    /// The service version and build that computed the hash.
+    pub build_info: BuildInfo,
+}
+
+/// Uses the layout of a [`StateHash`] with index 0, which release 0.1 accepts and ignores.
+fn emit_field_hash(hash: &FieldHash, to: &mut Writer) {
+    to.u64(0);
+    to.u64(hash.index);
+    to.u32(hash.build_info.version);
+    to.u64(hash.build_info.build);
+    to.u8(FIELDS_FLAG);
+    to.u64(hash.hash);
+}
 
 fn emit_state_hash(hash: &StateHash, to: &mut Writer) {
     let mut flags = 0;
@@ -618,7 +643,7 @@ fn emit_state_hash(hash: &StateHash, to: &mut Writer) {
     to.u64(hash.state.unwrap_or(0));
 }
 
-fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
+fn parse_hash(from: &mut Reader<'_>) -> Result<Message, MessageError> {
     let index = from.term_or_index()?;
     let replies = from.u64()?;
     let program = BuildInfo {
@@ -628,13 +653,21 @@ fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
     let flags = from.u8()?;
     let state = from.u64()?;
 
-    Ok(StateHash {
+    if index == 0 && flags == FIELDS_FLAG {
+        return Ok(Message::FieldHash(FieldHash {
+            index: replies,
+            hash: state,
+            build_info: program,
+        }));
+    }
+    Ok(Message::StateHash(StateHash {
+        fields: None,
         index,
         replies,
         state: (flags & HAS_STATE_FLAG != 0).then_some(state),
         is_table_hash: flags & TABLES_FLAG != 0,
         build_info: program,
-    })
+    }))
 }
 
 struct Source<'a> {

@@ -390,10 +390,18 @@ fn any_message() -> impl Strategy<Value = Message> {
                     replies,
                     state,
                     is_table_hash: build % 2 == 1,
+                    fields: None,
                     build_info: BuildInfo { version, build },
                 })
             }
         ),
+        any::<(u64, u64, u32, u64)>().prop_map(|(index, hash, version, build)| {
+            Message::FieldHash(FieldHash {
+                index,
+                hash,
+                build_info: BuildInfo { version, build },
+            })
+        }),
         snapshot_messages(),
         prop::collection::vec(any::<u128>(), 0..5).prop_map(|ids| Message::ForwardIds(
             ForwardIds {

@@ -571,6 +571,12 @@ impl Node {
             .confirm_before_stop(context!(self.parts))
     }
 
+    /// Whether [`Self::store_last_hash`] is waiting for our own applier to hash the service's plain
+    /// fields, which takes longer than a confirmation if they are large.
+    pub fn is_hashing_fields(&self) -> bool {
+        self.parts.execution.divergence().is_hashing_for_stop()
+    }
+
     /// Prepares for shutdown, and returns whether a leadership transfer has started.
     ///
     /// A leader hands over to the follower with the longest log, so clients wait for a round trip

@@ -771,6 +771,7 @@ impl Core {
             replies: 1,
             state: None,
             is_table_hash: false,
+            fields: crate::applier::FieldDigest::Skipped,
         };
         self.node.handle_digest(self.now, own);
 

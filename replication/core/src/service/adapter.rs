@@ -25,7 +25,7 @@ use super::rollback::{Call, Rollback};
 use super::schema::{
     Mapping, NewVariants, Rules, compare, decode_older, encode_older, visit_tables,
 };
-use super::state_view::{StateView, decode_state};
+use super::state_view::{StateView, decode_state, encode_plain_fields};
 use super::version::{COMPATIBILITY_CHECKED, OlderVersion, Schemas};
 use super::{
     Class, ClientId, Context, Descriptor, Machine, MethodTable, Metrics, Partitions, QueryContext,
@@ -461,6 +461,13 @@ impl<S: Service> StateMachine for Typed<S> {
             return None;
         }
         scope::inspect(|| visit_tables(&self.service, schemas.state(), mapping))
+    }
+
+    fn plain_fields(&self) -> Option<Vec<u8>> {
+        match &self.active_version {
+            ActiveVersion::Previous(previous) => previous.plain_fields(),
+            active => encode_plain_fields(&self.service, active.older()),
+        }
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

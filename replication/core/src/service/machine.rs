@@ -99,6 +99,9 @@ pub trait Machine: Any + Send {
     /// See [`StateMachine::tables`].
     fn tables(&self, is_needed: bool) -> Option<Summary>;
 
+    /// See [`StateMachine::plain_fields`].
+    fn plain_fields(&self) -> Option<Vec<u8>>;
+
     /// See [`StateMachine::view`].
     fn view(&self) -> Box<dyn SnapshotView>;
 
@@ -265,6 +268,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         self.0.tables(is_needed)
+    }
+
+    fn plain_fields(&self) -> Option<Vec<u8>> {
+        self.0.plain_fields()
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {

@@ -425,6 +425,13 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Encodes the plain fields of a [`Service`] in the active version's layout, for comparison with
+    /// other replicas. Returns `None` if the service hashes its own state.
+    #[doc(hidden)]
+    fn plain_fields(&self) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Describes the methods of the active version. Only wrappers override this.
     #[doc(hidden)]
     fn methods(&self) -> MethodTable {

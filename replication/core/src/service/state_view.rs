@@ -64,6 +64,30 @@ fn encode_state<S: Service>(
     })
 }
 
+/// See [`StateMachine::plain_fields`](super::StateMachine::plain_fields).
+///
+/// Stored hashes and other releases depend on these bytes, so they must never change.
+pub(super) fn encode_plain_fields<S: Service>(
+    service: &S,
+    older: Option<&Arc<OlderVersion>>,
+) -> Option<Vec<u8>> {
+    // With a flaw, such as a hash map, equal states may have different bytes.
+    if Schemas::traced::<S>().ok()?.flaw.is_some() || service.state_hash().is_some() {
+        return None;
+    }
+
+    // In this scope, every table is written as the same number.
+    let mut encoded = None;
+    scope::inspect(|| {
+        let result = match older {
+            Some(it) => encode_older(service, &it.state, NewVariants::Kept, Encoding::VERBATIM),
+            None => Encoding::VERBATIM.encode_with_capacity(service, 4096),
+        };
+        result.map(|bytes| encoded = Some(bytes))
+    });
+    encoded
+}
+
 /// Does exactly what a restore would, because a type may validate its fields against its tables.
 fn decoding_check<S: Service>(older: Option<Arc<OlderVersion>>) -> Option<Check> {
     let tables = scope::tables_to_provide()?;

@@ -25,7 +25,8 @@ use super::{
 /// - clocks: use [`Context::now`](QueryContext::now);
 /// - self-seeded random number generators: use [`Context::seed`](QueryContext::seed);
 /// - iterating over a [`HashMap`](std::collections::HashMap) or `HashSet`, whose order differs
-///   between processes: use a `BTreeMap` or `BTreeSet`;
+///   between processes: use a `BTreeMap` or `BTreeSet`. A node refuses them in the state, in
+///   events, and in the requests and replies of writes;
 /// - `f64::ln`, `sin`, `powf` and the like, whose last digit can differ between platforms, unlike
 ///   that of arithmetic and `sqrt`;
 /// - the environment: files, sockets, environment variables, thread ids and memory addresses.
@@ -210,8 +211,9 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     /// Returns a hash of the state, which replicas compare to detect divergence.
     ///
-    /// With the default, `None`, they compare the service's tables, if any. See
-    /// [`StateMachine::state_hash`].
+    /// With the default, `None`, they compare the service's tables, and the encoding of its other
+    /// fields. They do the latter less often as those grow, so a hash that you update with each
+    /// write finds a difference in a large state sooner. See [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<u64> {
         None
     }

@@ -20,13 +20,17 @@ pub struct StateHash {
     pub state: Option<u64>,
     /// Whether `state` is the library's hash of the tables rather than the service's own.
     pub is_table_hash: bool,
+    /// Hash of the service's plain fields. It is stored from format 2 on, and sent in a message of
+    /// its own.
+    pub fields: Option<u64>,
     /// The service version and build that computed the hashes.
     pub build_info: BuildInfo,
 }
 
 impl StateHash {
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
-        if self.replies != other.replies {
+        let fields = self.fields.zip(other.fields);
+        if self.replies != other.replies || fields.is_some_and(|(ours, theirs)| ours != theirs) {
             return true;
         }
 
@@ -66,8 +70,10 @@ impl ConfirmedHashes {
     pub fn push(&mut self, hash: StateHash, outcome: Outcome) {
         self.remove_from(hash.index);
         if self.0.len() == HASHES_MAX {
-            // Drop every other hash.
-            self.0 = self.0.iter().copied().skip(1).step_by(2).collect();
+            // Drop every other hash. Those of a large state's fields are rare, so keep the newest.
+            let with_fields = self.0.iter().rposition(|(hash, _)| hash.fields.is_some());
+            let is_kept = |position: &usize| position % 2 == 1 || Some(*position) == with_fields;
+            self.0 = Vec::from_iter((0..HASHES_MAX).filter(is_kept).map(|at| self.0[at]));
         }
         self.0.push((hash, outcome));
 

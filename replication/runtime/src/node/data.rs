@@ -1,11 +1,13 @@
 //! Loads a starting node's log, snapshots and tables.
 
+use std::path::PathBuf;
+
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore};
 use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::table::{DurableSnapshotStore, load_newest};
-use hovercraft_storage::directory::SNAPSHOTS;
+use hovercraft_storage::directory::{DISPUTED_STATE, SNAPSHOTS};
 use hovercraft_storage::space::free_at_start;
 
 use super::error::StartError;
@@ -21,6 +23,8 @@ pub(super) struct LoadedData {
 pub(super) struct DurableStorage {
     pub(super) wal: DiskWal,
     pub(super) tables: Tables,
+    /// Where to keep a state that the node gives up in a dispute.
+    pub(super) disputed_state: PathBuf,
 }
 
 /// Opens the snapshots and tables that go with the `loaded` WAL, or keeps snapshots in memory if
@@ -69,6 +73,7 @@ pub(super) fn load(
         durable: Some(DurableStorage {
             wal: wal.wal(),
             tables,
+            disputed_state: config.node_dir(node)?.join(DISPUTED_STATE),
         }),
     };
     Ok((data, Some(wal)))

@@ -28,6 +28,9 @@ use crate::storage::{Activity, DiskStorage};
 /// How long a stopping node waits in [`Phase::Confirming`].
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How much longer a stopping node waits for its own hash of a large state.
+const FIELD_HASH_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A slow call silences the node for up to twice this, which must stay below the 10 ms after which
 /// a client tries another node.
 const TAKEOVER_PERIOD_MAX: Duration = Duration::from_millis(4);
@@ -299,7 +302,12 @@ impl Driver {
                 Phase::Running => Phase::Confirming(now + CONFIRMATION_TIMEOUT),
                 Phase::Confirming(deadline) => {
                     let is_done = self.group.store_last_hash(now, &mut self.process)?;
-                    if !is_done && now < deadline {
+                    let extension = if self.group.is_hashing_fields() {
+                        FIELD_HASH_TIMEOUT
+                    } else {
+                        Duration::ZERO
+                    };
+                    if !is_done && now < deadline + extension {
                         return Ok(false);
                     }
                     Phase::Resigning(self.group.resign(now, &mut self.process))

@@ -74,6 +74,7 @@ impl Divergence {
                 chunk.info.index >= self.untrusted_below || node.counters().recoveries > 0
             }
             Message::StateHash(hash) => hash.index >= self.installed || hash.index == 0,
+            Message::FieldHash(hash) => hash.index >= self.installed,
             _ => true,
         };
         let rule = "a node must not pass on a state that has diverged or was replaced \

@@ -149,6 +149,7 @@ impl Restart {
                 UNVERIFIED_STATE_RULE,
                 describe,
             ),
+            Message::FieldHash(_) => require(is_verified, node, UNVERIFIED_STATE_RULE, describe),
             Message::AppendAck(ack) => {
                 let is_to_aggregator = ack.arm != 0 && envelope.term == node.consensus().term();
                 require(

@@ -279,6 +279,7 @@ impl Statements {
             }
             Message::Installed(installed) => is_committed(installed.index, installed.term),
             Message::StateHash(hash) => hash.index <= raft.commit(),
+            Message::FieldHash(hash) => hash.index <= raft.commit(),
             _ => true,
         }
     }

@@ -268,6 +268,8 @@ struct Prices {
     frontends: f64,
     /// Replies per request: 2 if a direct copy may execute before the gateway's copy arrives.
     answers: f64,
+    /// Messages per state hash: 2 if one for the plain fields may come with it.
+    per_hash: f64,
     session_clients: f64,
     probing_clients: f64,
     own_expiry: Option<Duration>,
@@ -292,6 +294,8 @@ impl Prices {
         });
         let members = member_count as f64;
         let living = living as f64;
+        let mut nodes = running.iter().filter_map(|id| world.node(*id));
+        let is_typed = nodes.any(|node| node.consensus().settings().service.is_typed());
         let running = running.len() as f64;
 
         // The leader unicasts to each follower that doesn't answer its multicast
@@ -338,6 +342,7 @@ impl Prices {
             to_nodes: frontends + 1.0 + if has_copies { receivers } else { 0.0 },
             frontends,
             answers: 1.0 + one_if(has_copies && config.gateway.is_some()),
+            per_hash: 1.0 + one_if(is_typed),
             session_clients: config.clients.saturating_sub(config.plain_clients) as f64,
             probing_clients: probing as f64,
             own_expiry: config.client.session_expiry,
@@ -374,7 +379,8 @@ impl Prices {
     fn idle(&self, time: Duration) -> Cost {
         let times = |every| firings_max(time, every);
         let others = self.members - 1.0;
-        let announcements = self.message(0) * others + self.member_list() * self.frontends;
+        let announcements =
+            self.message(0) * others * self.per_hash + self.member_list() * self.frontends;
         // A leaderless node asks for votes and the membership, and every member answers.
         let queries = (self.message(0) * 2.0 * others) * times(self.timing.election_min())
             + (self.message(0) + self.member_list()) * others * times(QUERY_INTERVAL);
@@ -411,7 +417,8 @@ impl Prices {
             (2.0 * firings_max(time, ANNOUNCE_INTERVAL) + 1.0).min(entries as f64 + 1.0);
         // A follower sends an empty hash to report that it has stored more.
         let stored_reports = firings_max(time, self.timing.election_min());
-        self.running * (new_hashes * (self.members - 1.0) + stored_reports * self.to_group)
+        self.running
+            * (new_hashes * self.per_hash * (self.members - 1.0) + stored_reports * self.to_group)
     }
 
     /// One log entry: its Append, commit notice, and stored and applied acknowledgements.

@@ -374,6 +374,10 @@ impl Machine for Observed {
         })
     }
 
+    fn plain_fields(&self) -> Option<Vec<u8>> {
+        self.machine.plain_fields()
+    }
+
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         self.machine.partitions()
     }

@@ -567,6 +567,8 @@ impl Process {
             Step::Snapshot(wanted) => {
                 self.take_snapshot(&wanted, snapshot_store, checkers, drained)
             }
+            // Only an operator reads that copy.
+            Step::SetAside(_) => {}
             Step::SnapshotSkipped => {
                 self.node
                     .handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));

@@ -14,8 +14,8 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Choose which node has the correct state when the replicas have diverged.
 ///
-/// The replicas need this decision if no majority agrees, or if a replica differs from a majority
-/// that runs a different build.
+/// The replicas need this decision if they differ while they run different builds, while a missing
+/// node leaves them without a majority, or before they can switch to format 2.
 ///
 /// The chosen node becomes the leader, and the others replace their state with its snapshot. To
 /// keep their state for investigation, first run `hovercraft cluster backup --from` for each of
@@ -65,18 +65,18 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::new(message).todo(todo));
     }
 
-    let is_repair_held = |address| {
+    let awaits_decision = |address| {
         contact
             .operator
             .status(address, MEMBER_TIMEOUT)
-            .is_ok_and(|status| status.is_repair_held)
+            .is_ok_and(|status| status.is_repair_held || status.fields_differ_at.is_some())
     };
     let needs_decision = chosen_status.disputed_at.is_some()
         || membership
             .members
             .values()
             .map(|member| member.addresses.requests)
-            .any(is_repair_held);
+            .any(awaits_decision);
     if !needs_decision {
         return Err(Failure::new(
             "no replica is waiting for a decision about its state, so nothing was changed",
@@ -102,7 +102,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             let accept = AdminCommand::AcceptState(node.into());
             _ = contact.operator.command_to(address, &accept, timeout);
             match contact.operator.status(address, timeout) {
-                Ok(report) if report.disputed_at.or(report.diverged_at).is_none() => {}
+                Ok(report)
+                    if report
+                        .disputed_at
+                        .or(report.diverged_at)
+                        .or(report.fields_differ_at)
+                        .is_none() => {}
                 Err(error) if id.node() != node => {
                     unreachable.push(format!("{}: {error}", id.node()))
                 }

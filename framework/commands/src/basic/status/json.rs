@@ -92,6 +92,7 @@ fn add_state(member: &mut Value, report: Option<&StatusReport>) {
     member["diverged_at"] = report.diverged_at.into();
     member["repair_held"] = report.is_repair_held.into();
     member["disputed_at"] = report.disputed_at.into();
+    member["fields_differ_at"] = report.fields_differ_at.into();
     member["confirmed"] = report.confirmed.into();
     member["affected_from"] = report
         .difference

@@ -210,6 +210,12 @@ fn describe_divergence(report: &StatusReport) -> Vec<String> {
              its log for details"
         ));
     }
+    if let Some(index) = report.fields_differ_at {
+        lines.push(format!(
+            "the fields of n{node} differ from another replica's at entry {index}, which keeps the \
+             cluster in format 1"
+        ));
+    }
     if !lines.is_empty() {
         lines.extend(report.difference.as_ref().map(ToString::to_string));
     }

@@ -125,6 +125,7 @@ impl Report<'_> {
             is_stale: self.peers.stale_store().is_some(),
             is_compared: divergence.has_confirmed_hash(),
             disputed_at: divergence.disputed_at(),
+            fields_differ_at: divergence.fields_differ_at(),
             confirmed: divergence.confirmed(),
             difference: divergence.difference().cloned(),
             build: self.config.build,

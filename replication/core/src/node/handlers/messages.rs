@@ -107,6 +107,10 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
                 snapshot_store::compare_state_hashes(parts);
             }
         }
+        (Message::FieldHash(fields), _) => {
+            parts.execution.handle_field_hash(from, fields);
+            snapshot_store::compare_state_hashes(parts);
+        }
         (Message::ExecutionReport(report), Some(_)) => verdicts::handle_report(parts, from, report),
         (Message::Stands(index), _) if is_current_term => verdicts::handle_stands(parts, index),
         (other, _) => handle_snapshot_transfer(parts, from, other),

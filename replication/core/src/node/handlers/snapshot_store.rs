@@ -286,6 +286,13 @@ pub(super) fn compare_state_hashes(parts: &mut Parts) {
         let updates = parts.peers.take_storage_updates();
         parts.replica.store_hash(hash, &updates);
     }
+
+    if parts.execution.take_state_to_set_aside() {
+        let cx = context!(parts);
+        parts
+            .snapshots
+            .set_aside(&parts.execution, &parts.bodies, cx);
+    }
 }
 
 /// Hands over leadership, if held, and fetches a snapshot to replace a diverged state.
@@ -293,6 +300,11 @@ pub(super) fn repair_diverged_state(parts: &mut Parts) {
     let now = parts.now;
     let applied = parts.execution.applied();
     if let Some(leader) = &parts.leader {
+        if leader.has_no_follower_ahead(now, applied, parts.raft())
+            && parts.execution.cancel_adoption(&mut parts.out)
+        {
+            return;
+        }
         let successor = leader.successor_after_divergence(now, applied, parts.raft());
         transfer_leadership(parts, successor);
     }
@@ -301,7 +313,7 @@ pub(super) fn repair_diverged_state(parts: &mut Parts) {
     let Some(min_index) = parts.execution.repair_state(snapshots, context!(parts)) else {
         return;
     };
-    // The operator has chosen the leader's state, and the other members may hold a different one.
+    // The leader's state has been chosen, and the other members may hold a different one.
     // The transfer always adds the leader to its sources.
     let sources = if parts.execution.divergence().is_deferring() {
         &[]

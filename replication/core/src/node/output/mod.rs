@@ -12,5 +12,5 @@ pub use self::admin_request::AdminRequest;
 pub use self::changed_replies::ChangedReplies;
 pub use self::command_error::CommandError;
 pub use self::counters::Counters;
-pub(super) use self::outbox::Outbox;
+pub(super) use self::outbox::{DisputeRole, Outbox};
 pub use self::work::{Destination, Output, StopReason};

@@ -19,7 +19,7 @@ use crate::config::{Mode, NodeConfig};
 use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{Envelope, Message};
-use crate::snapshot::SnapshotStoreWork;
+use crate::snapshot::{SnapshotRequest, SnapshotStoreWork};
 
 #[derive(Debug)]
 pub(crate) struct Outbox {
@@ -49,6 +49,18 @@ pub(crate) struct Outbox {
     is_withholding_replies: bool,
     /// Set while the log doesn't name our build, with the same effect.
     is_build_unlogged: bool,
+    dispute_role: DisputeRole,
+}
+
+/// Who answers clients while the replicas dispute their state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DisputeRole {
+    /// There is no dispute.
+    None,
+    /// We lead, and answer every request ourselves.
+    Answering,
+    /// We leave all replies to the leader.
+    Silent,
 }
 
 impl Outbox {
@@ -77,6 +89,7 @@ impl Outbox {
             is_withholding_work: false,
             is_withholding_replies: false,
             is_build_unlogged: false,
+            dispute_role: DisputeRole::None,
         }
     }
 
@@ -155,11 +168,32 @@ impl Outbox {
         ) {
             return;
         }
+        if self.dispute_role == DisputeRole::Silent && work.is_optional() {
+            return;
+        }
         self.push(Output::Apply(work));
     }
 
+    /// The only work that the applier still gets for a diverged state.
+    pub(crate) fn set_aside(&mut self, wanted: SnapshotRequest) {
+        self.push(Output::Apply(Work::SetAside(wanted)));
+    }
+
+    #[inline]
+    pub(crate) fn dispute_role(&self) -> DisputeRole {
+        self.dispute_role
+    }
+
+    #[inline]
+    pub(crate) fn set_dispute_role(&mut self, role: DisputeRole) {
+        self.dispute_role = role;
+    }
+
     pub(crate) fn is_withholding(&self) -> bool {
-        self.is_withholding_work || self.is_withholding_replies || self.is_build_unlogged
+        self.is_withholding_work
+            || self.is_withholding_replies
+            || self.dispute_role == DisputeRole::Silent
+            || self.is_build_unlogged
     }
 
     /// Sets whether to drop all applier work. Clients retransmit and get replies from another node.

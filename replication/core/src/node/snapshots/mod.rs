@@ -405,6 +405,19 @@ impl Snapshots {
             .apply(Work::Snapshot(SnapshotRequest { index, term, meta }));
     }
 
+    /// Keeps a copy of a state that the leader's is about to replace. It may have been the right one.
+    pub(super) fn set_aside(&self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
+        let (index, log) = (execution.dispatched(), cx.raft.log());
+        let can_describe = index + 1 >= log.first() && !log.precedes_version(index);
+        if self.config.durable
+            && can_describe
+            && let Some(term) = log.term_at(index)
+        {
+            let meta = build_meta(cx.now, index, term, cx.raft, bodies).emit();
+            cx.out.set_aside(SnapshotRequest { index, term, meta });
+        }
+    }
+
     pub(super) fn handle_saving(&mut self, bytes: u64) {
         if let State::Saving { progress, .. } = &mut self.state {
             progress.bytes = bytes;

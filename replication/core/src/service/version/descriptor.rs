@@ -60,7 +60,7 @@ pub(in crate::service) struct TracedService {
     pub(in crate::service) schemas: Arc<Schemas>,
     pub(in crate::service) tables: Arc<[(ShapeId, TableType)]>,
     /// See [`Versions::check_flawless`](super::Versions::check_flawless).
-    pub(super) flaw: Option<Arc<str>>,
+    pub(in crate::service) flaw: Option<Arc<str>>,
     has_cells: bool,
 }
 

@@ -447,6 +447,10 @@ impl Group {
         Ok(is_done)
     }
 
+    pub(super) fn is_hashing_fields(&self) -> bool {
+        self.node.is_hashing_fields()
+    }
+
     /// Starts handing over leadership, and returns the deadline for a successor.
     pub(super) fn resign(&mut self, now: Instant, process: &mut Process) -> Instant {
         let deadline = if self.node.resign(now) {

@@ -9,6 +9,7 @@
 //! up, the node would fall behind again.
 
 use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
@@ -31,7 +32,8 @@ use crate::metrics::{SnapshotStoreCounters, SnapshotStoreGauges, with_prefix};
 use crate::node::RunError;
 use crate::node::data::DurableStorage;
 use crate::node::failure::ThreadFailure;
-use crate::storage::Tables;
+use crate::storage::snapshot_store::FileSnapshotStore;
+use crate::storage::{Tables, files};
 
 const PROGRESS_INTERVAL_BYTES: u64 = 4 << 20;
 
@@ -55,6 +57,7 @@ pub(super) struct SnapshotStoreHandle {
     jobs: Sender<Job>,
     checkpoints: Sender<Job>,
     tables: Option<Tables>,
+    disputed_state: Option<PathBuf>,
     to_network: Sender<SnapshotStoreEvent>,
     waker: Waker,
     shared: Arc<Shared>,
@@ -64,6 +67,7 @@ enum Job {
     Work(SnapshotStoreWork),
     TakeSnapshot(SnapshotRequest, Box<Frozen>),
     SaveCheckpoint(SnapshotRequest, Box<Frozen>),
+    SetAside(PathBuf, SnapshotRequest, Box<Frozen>),
     Open(SnapshotInfo, Box<dyn FnOnce(Opened) + Send>),
     Exit,
 }
@@ -112,12 +116,14 @@ impl SnapshotThread {
     ) -> io::Result<Self> {
         let (jobs, job_receiver) = unbounded();
         let (to_network, events) = unbounded();
+        let disputed_state = durable.as_ref().map(|it| it.disputed_state.clone());
         let (wal, tables) = durable.map(|durable| (durable.wal, durable.tables)).unzip();
         let (checkpoints, checkpoint_receiver) = unbounded();
         let handle = SnapshotStoreHandle {
             jobs,
             checkpoints,
             tables,
+            disputed_state,
             to_network,
             waker,
             shared: Arc::new(Shared::default()),
@@ -249,6 +255,17 @@ impl SnapshotStoreHandle {
             );
         } else {
             self.push(Job::TakeSnapshot(wanted, Box::new(frozen)));
+        }
+    }
+
+    /// Saves a copy of the state for the operator. The snapshot that replaces the state is stored by
+    /// the same thread, so it comes later.
+    pub(super) fn set_aside(&self, wanted: &SnapshotRequest, applier: &Applier) {
+        if let Some(path) = &self.disputed_state
+            && applier.halted().is_none()
+        {
+            let frozen = Box::new(applier.freeze());
+            self.push(Job::SetAside(path.clone(), wanted.clone(), frozen));
         }
     }
 
@@ -399,6 +416,11 @@ fn run_jobs(
                 with_low_priority(|| save_snapshot(&mut *snapshot_store, &wanted, Box::new(view)))
                     .map(Some)
             }
+            Job::SetAside(path, wanted, view) => {
+                let handle = handle.clone();
+                set_aside(&path, &wanted, InterruptibleView { view, handle });
+                Ok(None)
+            }
             Job::Work(work) => execute_work(&mut *snapshot_store, (wal, store), work),
             Job::SaveCheckpoint(wanted, frozen) => frozen.save(table_store(), &wanted).map(Some),
             Job::Open(info, on_opened) if handle.is_in_tables(&info) => {
@@ -441,6 +463,26 @@ fn run_jobs(
 
     // A partially received snapshot is useless once the node stops.
     snapshot_store.abandon()
+}
+
+/// Makes `state` the only snapshot in the directory `path`. A failure doesn't hold up the repair.
+fn set_aside(path: &Path, wanted: &SnapshotRequest, state: InterruptibleView) {
+    let save = || {
+        let mut store = FileSnapshotStore::open(&files(), path)?;
+        let info = store.put(wanted.index, wanted.term, &wanted.meta, Box::new(state))?;
+        store.remove_before(info.index)?;
+        Ok::<_, StorageError>(store.path_of(&info))
+    };
+    match save() {
+        Ok(file) => tracing::warn!(
+            file = %file.display(),
+            "saved the state that this replica gives up. Delete the file when you no longer need it"
+        ),
+        Err(error) => tracing::warn!(
+            reason = error.detail(),
+            "cannot save the state that this replica gives up"
+        ),
+    }
 }
 
 /// Runs `job` on a temporary low-priority thread.

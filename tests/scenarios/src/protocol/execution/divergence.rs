@@ -165,43 +165,90 @@ fn a_diverged_replica_serves_no_snapshot() {
     until_repaired(&mut s, worse);
 }
 
-/// All three replicas differ. If each assumed that it was the faulty one, none would answer.
 #[test]
-fn without_a_majority_replicas_only_report() {
+fn followers_adopt_the_state_of_the_leader_once_every_voter_has_reported() {
     let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
-    let all = s.cast::<3>();
+    let all @ [leader, one, two] = s.cast::<3>();
+    let late = s.lose("state_hash").from(two);
     damage(&mut s, &all);
-    s.run_for(3 * SECOND);
+    s.run_for(5 * SECOND);
+    assert!(s.node(one).unwrap().disputed_at().is_some());
+    assert_eq!(s.counters(one).states_diverged, 0);
 
-    for id in all {
-        let status = s.node(id).unwrap().status(s.now());
-        assert_eq!(
-            (status.disputed_at, s.counters(id).states_diverged),
-            (Some(s.last(id)), 0)
-        );
-    }
-    assert_eq!(s.add(2, 1), 1);
+    s.stop(&late);
+    s.run_for(2 * SECOND);
+    assert_eq!(s.counters(leader).states_diverged, 0);
+    assert_all_have_state_of(&s, leader);
 }
 
 #[test]
-fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
+fn a_transfer_during_an_adoption_does_not_change_the_chosen_state() {
     let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let all @ [leader, one, two] = s.cast::<3>();
+    let fetches = s.lose("snapshot_fetch");
     damage(&mut s, &all);
+    until_diverged(&mut s, one);
+    until_diverged(&mut s, two);
+
+    s.cluster_mut().request_transfer(None).unwrap();
+    s.until_another_leads(leader);
     s.run_for(3 * SECOND);
+    s.stop(&fetches);
+    s.run_for(5 * SECOND);
+    assert_all_have_state_of(&s, leader);
+}
+
+/// If both followers stayed in quarantine, no replica would ever have a state to offer.
+#[test]
+fn a_follower_that_is_elected_while_it_adopts_keeps_its_own_state() {
+    let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
+    let all @ [leader, one, two] = s.cast::<3>();
+    let fetches = s.lose("snapshot_fetch");
+    damage(&mut s, &all);
+    until_diverged(&mut s, one);
+    until_diverged(&mut s, two);
+
+    s.node_mut(leader).kill();
+    s.stop(&fetches);
+    s.run_for(8 * SECOND);
+    let successor = s.leader().unwrap();
+    assert_eq!(s.get(DAMAGED), u64::from(successor));
+    for id in [one, two] {
+        let node = s.node(id).unwrap();
+        assert_eq!((node.disputed_at(), node.diverged_at()), (None, None));
+    }
+}
+
+#[test]
+fn an_operator_ends_a_dispute_between_builds_with_the_state_of_the_leader() {
+    let mut s = Scenario::cluster(3).durable().of(Hooked::<Buggy>::default);
+    let all @ [leader, one, two] = s.cast::<3>();
+    s.node_mut(one).kill();
+    s.host_mut(one).settings_mut().build = 77;
+    s.node_mut(one).start();
+    s.run_for(SECOND);
+
+    damage(&mut s, &all);
+    s.run_for(5 * SECOND);
+    for id in all {
+        let disputed_at = s.node(id).unwrap().disputed_at();
+        assert_eq!(
+            (disputed_at, s.counters(id).states_diverged),
+            (Some(s.last(id)), 0)
+        );
+    }
+    for _ in 0..20 {
+        assert_eq!(
+            (s.add(DAMAGED, 0), s.get(DAMAGED)),
+            (leader.into(), leader.into())
+        );
+    }
 
     // After the first repair, there is a majority against the other follower.
     s.node_mut(one).accept_state_of_leader();
     s.run_for(2 * SECOND);
 
-    for id in all {
-        let status = s.node(id).unwrap().status(s.now());
-        assert_eq!((status.disputed_at, status.diverged_at), (None, None));
-        assert_eq!(
-            s.service::<Hooked<Buggy>>(id).registers.value(DAMAGED),
-            u64::from(leader)
-        );
-    }
+    assert_all_have_state_of(&s, leader);
     assert_eq!(
         [leader, one, two].map(|id| s.counters(id).states_repaired),
         [0, 1, 1]
@@ -277,6 +324,16 @@ fn damage(s: &mut Scenario, replicas: &[u16]) {
             .set(u64::from(*id));
     }
     s.add(1, 1);
+}
+
+#[track_caller]
+fn assert_all_have_state_of(s: &Scenario, chosen: u16) {
+    for id in s.all() {
+        let node = s.node(id).unwrap();
+        assert_eq!((node.disputed_at(), node.diverged_at()), (None, None));
+        let registers = &s.service::<Hooked<Buggy>>(id).registers;
+        assert_eq!(registers.value(DAMAGED), u64::from(chosen));
+    }
 }
 
 fn until_diverged(s: &mut Scenario, id: u16) {

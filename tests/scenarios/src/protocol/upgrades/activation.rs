@@ -562,9 +562,12 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
     }
 }
 
+/// Time for a quorum to confirm a member's fields, without which it declines format 2.
+const COMPARISON: Duration = Duration::from_secs(1);
+
 /// Returns each node's active format.
 fn formats(cluster: &mut Cluster) -> [u32; 3] {
-    cluster.world.run_for(A_WHILE);
+    cluster.world.run_for(COMPARISON);
     cluster.add();
     [1, 2, 3].map(|id| cluster.status(id).active_format)
 }
@@ -573,10 +576,12 @@ fn formats(cluster: &mut Cluster) -> [u32; 3] {
 pub(super) fn next_format(seed: u64) {
     let mut cluster = Cluster::new(seed, seed.is_multiple_of(2));
     cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
+    cluster.world.run_for(COMPARISON);
     cluster.assert_waits("format 2 is waiting: n3 runs a build of format 1");
 
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
+    cluster.world.run_for(COMPARISON);
     cluster.assert_waits("format 2 is waiting: held by an operator");
 
     for id in 1..=3 {

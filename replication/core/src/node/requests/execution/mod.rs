@@ -11,6 +11,7 @@
 mod backlog;
 mod bundles;
 mod divergence;
+mod field_schedule;
 mod halts;
 mod lag;
 mod queued_reads;
@@ -41,7 +42,7 @@ use crate::id::{ClusterId, LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
-use crate::message::{self, ExecutionReport, FailedCalls, StateHash};
+use crate::message::{self, ExecutionReport, FailedCalls, FieldHash, StateHash};
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
 use crate::node::output::{Outbox, StopReason};
@@ -318,7 +319,7 @@ impl Execution {
         if self.config.mode == Mode::Unreplicated {
             return Ok(());
         }
-        if self.divergence.diverged_at().is_some() {
+        if self.divergence.diverged_at().is_some() || self.divergence.is_silent() {
             return Err(Unavailable::Diverged);
         }
         if let Some(index) = self.halted_at() {
@@ -352,7 +353,7 @@ impl Execution {
     /// An unverified, diverged or halted node vetoes upgrades, so that the operator can still roll
     /// back to the previous build.
     pub(crate) fn can_upgrade(&self) -> bool {
-        self.is_healthy() && self.is_verified()
+        self.is_healthy() && self.is_verified() && !self.divergence.delays_format_2()
     }
 
     /// Returns how many operations we answered.
@@ -501,6 +502,7 @@ impl Execution {
         cx: &mut Context<'_>,
     ) {
         let raft = cx.raft;
+        self.divergence.update_dispute_role(raft, cx.out);
         if self.divergence.diverged_at().is_some() || !self.try_resolve_halt(snapshots, cx) {
             return;
         }
@@ -573,6 +575,7 @@ impl Execution {
                 "a replay waits at each stored hash"
             );
 
+            let is_answered = !replayed && !self.divergence.is_silent();
             let body = record.body.clone();
             if is_from_wal {
                 let body_len = body.len();
@@ -584,7 +587,7 @@ impl Execution {
                 entry: record.entry,
                 body,
                 received: record.arrived_at,
-                replayed,
+                replayed: !is_answered,
                 part: Part::WHOLE,
             };
             self.dispatched = index;
@@ -597,16 +600,21 @@ impl Execution {
             );
             // After a panic, entries are dispatched a second time, but their replies are owed only
             // once.
-            if is_mine && !replayed && is_new {
+            if is_mine && is_answered && is_new {
                 self.record_owed_reply(index, &committed.entry.request, bodies, cx);
             }
 
-            let is_new_period = self.divergence.advance_period(committed.entry.time);
+            let passed = self.divergence.advance_period(committed.entry.time);
             self.submit(committed, cx.out);
 
-            // Periodic hashes of replayed entries are useless, since peers have dropped theirs.
-            if (is_new_period && !replayed) || index == next_hash_at {
-                self.divergence.request_digest(index, cx.out);
+            if index == next_hash_at {
+                let is_full = self.replay.next_has_fields();
+                self.divergence.request(index, is_full, cx.out);
+            } else if let Some(passed) = passed
+                // Periodic hashes of replayed entries are useless, since peers have dropped theirs.
+                && !replayed
+            {
+                self.divergence.request_due(index, passed, cx.out);
             }
         }
     }
@@ -901,8 +909,15 @@ impl Execution {
     pub(crate) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
         let last = *self.last_index_at_stop.get_or_insert(cx.raft.log().last());
         let can_hash = self.is_verified() && self.is_healthy();
-        if !can_hash || self.dispatched == 0 || self.divergence.confirmed() >= last {
+        if !can_hash || self.dispatched == 0 {
             return true;
+        }
+
+        let has_fields = self
+            .divergence
+            .store_fields_for_stop(self.dispatched, cx.out);
+        if self.divergence.confirmed() >= last {
+            return has_fields;
         }
 
         self.divergence
@@ -917,13 +932,15 @@ impl Execution {
         members: &[MemberId],
         cx: &mut Context<'_>,
     ) -> bool {
+        self.divergence.measure_fields(&digest);
         // Members take a hash as proof that we can supply a state. And if all nodes had switched to
         // a faulty build, they would confirm each other.
         if !self.is_verified() {
             return false;
         }
         let hash = digest.to_comparable(self.config.build_info());
-        if !self.divergence.record_own_hash(hash) {
+        let has_new_fields = self.divergence.record_own_fields(hash, digest.fields);
+        if !self.divergence.record_own_hash(hash) && !has_new_fields {
             return false;
         }
 
@@ -937,6 +954,21 @@ impl Execution {
     /// If this returns `true`, call [`Self::judge_state`].
     pub(crate) fn handle_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.record_peer_hash(from, state)
+    }
+
+    /// Records a peer's hash of its plain fields. Call [`Self::judge_state`] next.
+    pub(crate) fn handle_field_hash(&mut self, from: MemberId, fields: FieldHash) {
+        self.divergence.record_peer_fields(from, fields);
+    }
+
+    /// Returns `true` once if we have just given up a state that is worth keeping on disk.
+    pub(crate) fn take_state_to_set_aside(&mut self) -> bool {
+        self.divergence.take_state_to_set_aside() && self.installing.is_none()
+    }
+
+    /// See [`Divergence::cancel_adoption`].
+    pub(crate) fn cancel_adoption(&mut self, out: &mut Outbox) -> bool {
+        self.divergence.cancel_adoption(out)
     }
 
     /// Compares all members' hashes, and stops using our state if it has diverged. Returns a hash
@@ -961,6 +993,8 @@ impl Execution {
     /// Retransmits our latest hash when due. If the replay didn't reproduce the stored hashes and
     /// no member can supply a state, stops the node instead.
     pub(crate) fn retransmit_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
+        self.divergence
+            .set_format(cx.raft.committed_settings().service.format());
         if self.is_verified() {
             self.divergence.retransmit_hash(
                 cx.now,
@@ -985,7 +1019,7 @@ impl Execution {
     /// quorum and releases a held repair.
     pub(crate) fn defer_to_leader(&mut self) {
         self.divergence.release_repair();
-        if self.divergence.disputed_at().is_some() {
+        if self.divergence.disputed_at().is_some() || self.divergence.fields_differ_at().is_some() {
             self.divergence.defer();
         }
     }
@@ -1216,6 +1250,7 @@ mod tests {
                 replies,
                 state: None,
                 is_table_hash: false,
+                fields: crate::applier::FieldDigest::Skipped,
             };
             parts
                 .execution

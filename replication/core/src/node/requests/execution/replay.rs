@@ -60,6 +60,12 @@ impl Replay {
             .map(|(hash, _)| hash.index)
     }
 
+    /// Whether the next hash covers the service's plain fields.
+    pub(super) fn next_has_fields(&self) -> bool {
+        let next = self.remaining_hashes.iter().next();
+        next.is_some_and(|(hash, _)| hash.fields.is_some())
+    }
+
     /// Whether a remaining hash was computed by a different build, or rejected by a quorum running
     /// one.
     pub(super) fn involves_other_build(&self) -> bool {

@@ -902,6 +902,18 @@ impl Leader {
         Some(successor.member)
     }
 
+    /// Whether no follower has executed more than `applied`, although they have had time to.
+    pub(crate) fn has_no_follower_ahead(
+        &self,
+        now: Instant,
+        applied: LogIndex,
+        raft: &Consensus,
+    ) -> bool {
+        let successor = self.followers().most_applied_successor(now, raft);
+        now >= self.elected_at + DIVERGED_HANDOVER_TIMEOUT
+            && successor.is_none_or(|successor| successor.applied <= applied)
+    }
+
     /// Chooses a successor because this leader's service state has diverged.
     ///
     /// A leader that diverged during its term hands over immediately. One that was elected without

@@ -16,6 +16,7 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::message::AppendEntry;
 use crate::node::context::Context;
+use crate::node::output::DisputeRole;
 use crate::node::output::status::Queue;
 use crate::node::requests::bodies::{Bodies, Queued};
 use crate::node::requests::execution::Backlog;
@@ -84,6 +85,8 @@ pub(super) struct ReplierNeeds {
     /// rest of a large reply, so a follower should reply.
     is_missed_by_leader: bool,
     is_link_full: bool,
+    /// Whether the followers are silent, because the replicas dispute their state.
+    is_disputed: bool,
 }
 
 impl ReplierNeeds {
@@ -93,6 +96,7 @@ impl ReplierNeeds {
         reads: 0,
         is_missed_by_leader: false,
         is_link_full: false,
+        is_disputed: false,
     };
 }
 
@@ -332,6 +336,7 @@ impl Orderer {
                 reads: entry.read_count(),
                 is_missed_by_leader: self.known_by_forward_ids.contains(&request.identity),
                 is_link_full: waiting.arrival.is_link_full,
+                is_disputed: cx.out.dispute_role() == DisputeRole::Answering,
             };
             // Wait rather than overfill a queue, because its bound limits how many replies a crash
             // can lose.
@@ -430,7 +435,7 @@ impl Orderer {
         let me = self.config.me.node();
         let is_window_open =
             position.last - position.applied < self.config.limits.window_entries_max as u64;
-        let is_spread = self.config.mode.is_spread();
+        let is_spread = self.config.mode.is_spread() && !needs.is_disputed;
         let can_reply = |node| {
             if node == me {
                 is_window_open

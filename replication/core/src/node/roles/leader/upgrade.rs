@@ -147,7 +147,7 @@ impl fmt::Display for Upgrade {
                     format!("{node} runs a build of {}", offer.format)
                 }
                 Some(offer) if offer.fingerprint == 0 => {
-                    format!("{node} is still replaying its log, or has halted or diverged")
+                    format!("{node} is still checking its state, or has halted or diverged")
                 }
                 Some(_) => format!(
                     "{node} and {} have different schemas for version {version}",
@@ -234,7 +234,7 @@ mod tests {
             (
                 [REPLAYING, V2, V2],
                 false,
-                "version 2 is waiting: n1 is still replaying its log, or has halted or diverged",
+                "version 2 is waiting: n1 is still checking its state, or has halted or diverged",
             ),
             (
                 [NEXT, V1, NEXT],

@@ -72,6 +72,7 @@ impl Runner {
             }
             Ok(Step::Snapshot(wanted)) => self.snapshot_store.save(*wanted, applier.freeze()),
             Ok(Step::SnapshotSkipped) => self.snapshot_store.skip_save(),
+            Ok(Step::SetAside(wanted)) => self.snapshot_store.set_aside(&wanted, applier),
             Ok(Step::Install(info)) => return Ok(Outcome::Install(info)),
             Ok(Step::Split) => return Ok(Outcome::Queued),
             Ok(Step::Scheduled(ticket, stage_times)) => {
