@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use hovercraft_config::ClientOptions;
-use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use hovercraft_control::admin;
 use hovercraft_control::node;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use r2p2::Address;
+use hovercraft_runtime::node::longest_call;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use crate::cluster_files::{self, ClusterFiles};
@@ -25,6 +27,9 @@ use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Limits each node's restarts within [`CRASH_WINDOW`]. One bad write takes two.
+const CRASHES_MAX: usize = 10;
+const CRASH_WINDOW: Duration = Duration::from_secs(60);
 
 /// A running cluster. Dropping it kills its processes and removes its files.
 #[derive(Debug)]
@@ -40,6 +45,9 @@ pub struct LocalCluster {
     pub config: ClusterConfig,
     node_command: NodeCommand,
     may_initialize: bool,
+    clock: Clock,
+    /// The nodes that were restarted after a crash within [`CRASH_WINDOW`], and when.
+    crashes: Vec<(u16, Instant)>,
     _ports: Option<PortBlock>,
 }
 
@@ -87,6 +95,8 @@ impl LocalCluster {
             config,
             node_command: node,
             may_initialize: true,
+            clock: Clock::new(),
+            crashes: Vec::new(),
             _ports: ports,
         };
         cluster.start_roles()?;
@@ -108,6 +118,34 @@ impl LocalCluster {
             self.nodes.insert(id, node);
         }
         Ok(())
+    }
+
+    /// Restarts node `id` if it is durable and has crashed by itself, as after a stack overflow, and
+    /// returns whether it did. A node that the user has killed stays dead.
+    pub(crate) fn restart_if_crashed(&mut self, id: u16, status: ExitStatus) -> bool {
+        let now = self.clock.now();
+        self.crashes.retain(|(_, at)| now.since(*at) < CRASH_WINDOW);
+        let crashes = self.crashes.iter().filter(|(node, _)| *node == id).count();
+        let has_crashed = matches!(
+            status.signal(),
+            Some(libc::SIGABRT | libc::SIGSEGV | libc::SIGBUS | libc::SIGILL | libc::SIGTRAP)
+        );
+        if !has_crashed || crashes >= CRASHES_MAX || self.config.durability() == Durability::Memory
+        {
+            return false;
+        }
+
+        self.crashes.push((id, now));
+        tell(format_args!(
+            "node {id} {}; starting it again. Its log names the method: {}",
+            processes::describe_exit(status),
+            Role::Node(id).log(self.files.directory()).display()
+        ));
+        let mut command = self.node_command.command(id, &self.files.config());
+        launch(Role::Node(id), &mut command, &self.files)
+            .map(|node| self.nodes.insert(id, node))
+            .map_err(tell)
+            .is_ok()
     }
 
     /// Starts the configured aggregator and gateway, unless they are already running.
@@ -149,7 +187,12 @@ impl LocalCluster {
         let mut may_be_new = std::mem::take(&mut self.may_initialize);
 
         loop {
-            self.expect_all_alive("while the cluster was starting")?;
+            // The log may hold a write that kills the nodes until they give up on it.
+            while let Some((role, status)) = self.take_exit() {
+                if !matches!(role, Role::Node(id) if self.restart_if_crashed(id, status)) {
+                    return Err(self.exit_failure(role, status, "while the cluster was starting"));
+                }
+            }
             for report in self.reports() {
                 let previous = reports.iter().find(|previous| previous.node == report.node);
                 let was_halted = previous.is_some_and(|previous| previous.halted.is_some());
@@ -163,11 +206,11 @@ impl LocalCluster {
                     ));
                 }
 
-                // Extend the deadline while a node replays a long log, or is halted and must stay
-                // up for `cluster skip`.
+                // Extend the deadline while a node replays a long log, is in a long call, or is
+                // halted and must stay up for `cluster skip`.
                 let has_progressed =
                     previous.is_some_and(|previous| previous.applied < report.applied);
-                if has_progressed || report.halted.is_some() {
+                if has_progressed || report.halted.is_some() || !longest_call(&report).is_zero() {
                     deadline = clock.now() + START_TIMEOUT;
                 }
 
@@ -235,17 +278,27 @@ impl LocalCluster {
     /// Fails if a node or the aggregator has exited since the last call. `when` is appended to the
     /// error message.
     pub fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
-        for (role, node) in self.processes().filter(|(role, _)| *role != Role::Gateway) {
-            if let Some(status) = node.poll_new_exit() {
-                return Err(Failure::new(format!(
-                    "{role} {} {when}",
-                    processes::describe_exit(status)
-                ))
-                .means(format!("Its log ends with:\n{}", node.log_tail()))
-                .todo("The whole cluster was stopped. Fix the cause and start it again."));
-            }
+        match self.take_exit() {
+            Some((role, status)) => Err(self.exit_failure(role, status, when)),
+            None => Ok(()),
         }
-        Ok(())
+    }
+
+    fn take_exit(&mut self) -> Option<(Role, ExitStatus)> {
+        self.processes()
+            .filter(|(role, _)| *role != Role::Gateway)
+            .find_map(|(role, process)| Some((role, process.poll_new_exit()?)))
+    }
+
+    fn exit_failure(&mut self, role: Role, status: ExitStatus, when: &str) -> Failure {
+        let process = self.processes().find(|(other, _)| *other == role);
+        let log = process.map(|(_, process)| process.log_tail());
+        Failure::new(format!(
+            "{role} {} {when}",
+            processes::describe_exit(status)
+        ))
+        .means(format!("Its log ends with:\n{}", log.unwrap_or_default()))
+        .todo("The whole cluster was stopped. Fix the cause and start it again.")
     }
 
     /// Returns the reports of the running nodes that answer in time.

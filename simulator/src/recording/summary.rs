@@ -297,6 +297,8 @@ fn internal_summary(envelope: &Envelope, message: &Message) -> String {
         Message::SlowService => "the service has slow reads".to_owned(),
         Message::ExecutionReport(report) => format!("term {term}: {:?}", report.execution),
         Message::Stands(index) => format!("term {term}: entry {index}"),
+        Message::Occupation(it) if it.is_free => "free".to_owned(),
+        Message::Occupation(it) => format!("stuck in {} methods", it.methods.len()),
         Message::Deaf(count) => format!("term {term}: transfer {count} for deafness"),
         Message::Locate(_) => "asks whether the member has moved here".to_owned(),
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),

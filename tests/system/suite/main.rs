@@ -22,6 +22,7 @@ mod failover;
 mod flawed_types;
 mod forks;
 mod full_disks;
+mod hangs;
 mod http;
 mod locks;
 mod members;

@@ -104,6 +104,36 @@ pub fn current_exe_command() -> Command {
     )
 }
 
+/// Kills this process's children, and then executes the same program with the same arguments and
+/// pid. Returns only if that fails.
+///
+/// Call this on the main thread, because only that one has the parent-death signal of [`spawn`].
+pub fn execute_anew() -> io::Error {
+    for child in crate::process::children(std::process::id()) {
+        // SAFETY: the calls only take integers, and a null pointer for the unwanted status. A
+        // process that isn't our child any more fails the first one, and so isn't killed.
+        unsafe {
+            let child = child as libc::pid_t;
+            if libc::waitpid(child, std::ptr::null_mut(), libc::WNOHANG) == 0 {
+                libc::kill(child, libc::SIGKILL);
+                libc::waitpid(child, std::ptr::null_mut(), 0);
+            }
+        }
+    }
+
+    // Prefer the file's own path, which keeps the name that `ps` shows. Linux reports a path that
+    // doesn't exist once the file has been replaced.
+    let mut command = match std::env::current_exe() {
+        Ok(path) if path.exists() => Command::new(path),
+        _ => current_exe_command(),
+    };
+    let mut arguments = std::env::args_os();
+    command
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec()
+}
+
 /// Makes this process a subreaper, so that [`descendants`](crate::process::descendants) also finds
 /// orphans. Fails outside Linux.
 pub fn adopt_orphans() -> io::Result<()> {

@@ -26,6 +26,7 @@ pub mod lock;
 pub mod machine;
 #[cfg(target_os = "macos")]
 mod macos;
+pub mod mapping;
 pub mod network;
 pub mod process;
 pub mod thread;

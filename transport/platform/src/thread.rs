@@ -26,6 +26,18 @@ pub fn set_priority(priority: Priority) {
     _ = priority;
 }
 
+/// Returns the kernel's id for the calling thread, or 0 outside Linux.
+pub fn own_id() -> u32 {
+    prefer_linux!(thread::own_id());
+    0
+}
+
+/// Gives the thread with this [id](own_id) the smallest share of a busy CPU, if it still runs.
+pub fn demote(id: u32) {
+    prefer_linux!(thread::demote(id));
+    _ = id;
+}
+
 /// Switches to the lowest real-time priority (`SCHED_RR`), which preempts all normal threads.
 /// Spawned threads don't inherit it.
 pub fn become_realtime() -> io::Result<()> {

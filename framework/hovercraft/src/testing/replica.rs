@@ -221,7 +221,13 @@ impl Replica {
         let reply = self
             .append(entry, body)
             .expect("the applier answers each new request of an open session");
-        reply.into_result()
+        reply.into_result().inspect_err(|error| {
+            if error.kind() == CallErrorKind::QueryPanicked {
+                // A read on a view has a reply of its own, but the hook has printed its message.
+                let message = self.applier.last_reply().panic_message();
+                resume_unwind(Box::new(format!("a read panicked: {message}")));
+            }
+        })
     }
 
     pub(super) fn take_events(&mut self, session: Session) -> Vec<Option<Bytes>> {
@@ -519,7 +525,7 @@ impl Received {
         }
     }
 
-    /// Converts a reply to the result that a client would see. Resumes a panic in `query`.
+    /// Converts a reply to the result that a client would see.
     fn into_result(self) -> Result<Bytes, CallError> {
         let error = match self.header.extensions.status {
             None => return Ok(self.body),
@@ -531,9 +537,6 @@ impl Received {
                 unreachable!("a new request of an open session cannot end with {status:?}")
             }
         };
-        if error.kind() == CallErrorKind::QueryPanicked {
-            resume_unwind(Box::new(error.reason().to_owned()));
-        }
         Err(error)
     }
 }

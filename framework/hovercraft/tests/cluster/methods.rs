@@ -105,9 +105,10 @@ fn an_error_rolls_back_tables_timers_and_events() -> Result<(), CallError> {
 }
 
 #[test]
-#[should_panic(expected = "fail_carelessly")]
-fn the_harness_fails_a_method_that_changes_a_field_and_returns_an_error() {
-    _ = StockClient::from(Harness::new(Stock::default)).fail_carelessly();
+fn a_method_that_changes_a_field_and_returns_an_error_is_rolled_back() {
+    let mut stock = StockClient::from(Harness::new(Stock::default));
+    assert_eq!(stock.fail_carelessly(), Ok(Err(NotEnough)));
+    assert_eq!(stock.state().attempts, 0);
 }
 
 #[test]

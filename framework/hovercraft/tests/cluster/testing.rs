@@ -112,6 +112,8 @@ impl Service for Probe {
                     probe.opened.clear();
                     Err::<(), ()>(())
                 });
+                // Only a transaction that is the last change can be undone by repeating the call.
+                context.cancel_timer(0);
             }
             Request::PanicInWrite => panic!("a bug in apply"),
             Request::Look | Request::LookAtEmptyView | Request::PanicInRead => {

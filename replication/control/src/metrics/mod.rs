@@ -32,7 +32,7 @@ use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::StatusReport;
 use hovercraft_multicast::RoleStatus;
 use hovercraft_runtime::metrics::MetricsError;
-use hovercraft_runtime::node::LocalReplica;
+use hovercraft_runtime::node::{LocalReplica, longest_call};
 use mio::{Poll, Waker};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
@@ -232,6 +232,16 @@ impl Reporter {
             && let Some(reason) = report.unready()
         {
             return Response::not_ready(reason);
+        }
+
+        // A long call is no reason to kill a node. It may be a migration, a node without a disk
+        // would lose its state, and any other restarts itself.
+        if request == Request::Live
+            && let Report::Node(report) = &report
+            && let seconds @ 1.. = longest_call(report).as_secs()
+        {
+            let text = format!("ok, but the service has been in one call for {seconds} s\n");
+            return Response::new("200 OK", text);
         }
         Response::new("200 OK", "ok\n")
     }

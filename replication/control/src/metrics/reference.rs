@@ -13,9 +13,9 @@ use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
 use hovercraft_multicast::{aggregator, shell};
 use hovercraft_runtime::metrics::telemetry::{MethodTimeCounters, OperationCounters};
 use hovercraft_runtime::metrics::{
-    AdminCounters, DiskCounters, DiskGauges, IdempotencyCounters, IdempotencyGauges, LoopCounters,
-    ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SnapshotStoreCounters,
-    SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
+    AdminCounters, CallGauges, DiskCounters, DiskGauges, IdempotencyCounters, IdempotencyGauges,
+    LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
+    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 use r2p2::feedback::InboxCounters;
 use r2p2::server::ServerCounters;
@@ -230,6 +230,7 @@ fn declared_metrics() -> Reference {
     all.add_counters("watch", WatchCounters::describe());
     all.add_counters("runtime", LoopCounters::describe());
     all.add_counters("runtime", AdminCounters::describe());
+    all.add_gauges("runtime", CallGauges::describe());
     all.add_counters("supervisor", SupervisorCounters::describe());
 
     all.add_counters("log", LogCounters::describe());

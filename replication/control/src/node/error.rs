@@ -77,7 +77,7 @@ impl NodeError {
             _ if self.os_error().is_some_and(is_out_of_descriptors) => NodeErrorKind::Resources,
             RunError::Start(error) => kind_of_start(error),
             RunError::Restore(error) => kind_of_restore(error),
-            RunError::Apply(_) => NodeErrorKind::Service,
+            RunError::Apply(_) | RunError::Hung(_) => NodeErrorKind::Service,
             RunError::Stopped(StopReason::Storage(error)) => kind_of_storage(error),
             RunError::Stopped(StopReason::CannotSkip { .. } | StopReason::HasExecuted { .. }) => {
                 NodeErrorKind::Service
@@ -87,6 +87,10 @@ impl NodeError {
             RunError::Sockets(_) => NodeErrorKind::Network,
             RunError::Panicked { .. } => NodeErrorKind::Panicked,
         }
+    }
+
+    pub(super) fn is_hung_call(&self) -> bool {
+        matches!(self.cause.as_deref(), Some(RunError::Hung(_)))
     }
 
     fn os_error(&self) -> Option<&io::Error> {
@@ -115,6 +119,7 @@ impl NodeError {
                  lost; limit its connections, or raise the hard limit (`ulimit -Hn`, or \
                  LimitNOFILE= for systemd)"
             ),
+            _ if self.is_hung_call() => format!("{cause}. Only a new process can end its thread"),
             _ => cause.to_string(),
         };
 

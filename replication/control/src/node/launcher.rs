@@ -1,5 +1,5 @@
-use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::sync::{Arc, mpsc};
+use std::thread::{self, JoinHandle};
 
 use hovercraft_admin::start::Startup;
 use hovercraft_config::names::host;
@@ -20,8 +20,19 @@ use super::preflight;
 use crate::log_output;
 use crate::metrics::{MetricsListener, MetricsServer, Subject, SupervisorCounters};
 
-/// A run's network thread, which exits last.
-pub(super) type Run = JoinHandle<Result<(), RunError>>;
+pub(super) struct Run {
+    /// The network thread, which exits last.
+    thread: JoinHandle<Result<(), RunError>>,
+    /// Gets the outcome if that thread may be stuck in a call, and otherwise closes when it exits.
+    early_end: mpsc::Receiver<Result<(), RunError>>,
+}
+
+impl Run {
+    /// Waits until the run has closed its sockets and files. Fails if its thread has panicked.
+    pub(super) fn join(self) -> thread::Result<Result<(), RunError>> {
+        self.early_end.recv().or_else(|_| self.thread.join())
+    }
+}
 
 pub(super) struct Launcher {
     config: ClusterConfig,
@@ -149,13 +160,14 @@ impl Launcher {
         };
         // A node that must wait for its identity does so on the network thread.
         let realtime = config.realtime;
+        let (end_early, early_end) = mpsc::channel();
         let run: Box<dyn FnOnce() -> Result<(), RunError> + Send> = match resumed {
             Some(startup) => {
                 let driver = starting.into_driver(startup)?;
-                Box::new(move || driver.run(realtime))
+                Box::new(move || driver.run(realtime, &end_early))
             }
             None => Box::new(move || match starting.wait_for_identity()? {
-                Some(driver) => driver.run(realtime),
+                Some(driver) => driver.run(realtime, &end_early),
                 None => Ok(()),
             }),
         };
@@ -164,7 +176,7 @@ impl Launcher {
         if let Some(listener) = listener {
             *metrics = Some(serve_metrics(listener, config, lifecycle)?);
         }
-        let run = service_thread(format!("{node}-network"))
+        let thread = service_thread(format!("{node}-network"))
             .spawn(run)
             .map_err(StartError::Thread)?;
         tracing::info!(
@@ -175,7 +187,7 @@ impl Launcher {
             datapath,
             "node started"
         );
-        Ok(run)
+        Ok(Run { thread, early_end })
     }
 }
 

@@ -3,13 +3,16 @@ use std::time::Duration;
 use hovercraft_config::{ClusterConfig, ConfigErrorKind, Durability};
 use hovercraft_core::config::Mode;
 use hovercraft_core::node::StopReason;
-use hovercraft_runtime::node::{RunError, StartError};
+use hovercraft_runtime::node::{HungCall, RunError, StartError};
 use r2p2::Instant;
 
 /// Limits repair restarts within [`REPAIR_WINDOW`]. A disk that corrupts data more often needs an
 /// operator.
 const REPAIRS_MAX: usize = 3;
 const REPAIR_WINDOW: Duration = Duration::from_secs(600);
+
+/// A node stops for good once this many of its threads hang, because each holds a copy of the state.
+const HUNG_CALLS_MAX: usize = 3;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -41,6 +44,7 @@ pub(super) struct RestartPolicy {
     /// Whether a restart would silently lose the only copy of the state.
     is_only_copy: bool,
     recent_repairs: Vec<Instant>,
+    hung_calls: Vec<HungCall>,
     backoff: Duration,
     failed_at: Instant,
 }
@@ -55,6 +59,7 @@ impl RestartPolicy {
             durability,
             is_only_copy,
             recent_repairs: Vec::new(),
+            hung_calls: Vec::new(),
             backoff: BACKOFF_MIN,
             failed_at: Instant::ZERO,
         }
@@ -81,6 +86,16 @@ impl RestartPolicy {
             RunError::Start(StartError::DataAppeared(_)) => RestartDecision::Recover(
                 "data appeared in the data directory; restarting the node to use it",
             ),
+            RunError::Hung(call) if self.on_failure == OnFailure::Restart => {
+                call.lower_priority();
+                self.hung_calls.retain(HungCall::holds_thread);
+                self.hung_calls.push(call.clone());
+                if self.hung_calls.len() < HUNG_CALLS_MAX {
+                    RestartDecision::Recover("restarting the node without the hung thread")
+                } else {
+                    RestartDecision::Stop
+                }
+            }
             // With `join`, restarting would undo the removal.
             RunError::Stopped(StopReason::Removed { .. }) => RestartDecision::Stop,
             // A node that has to join again needs its name, which may resolve later.

@@ -151,6 +151,13 @@ impl Supervisor {
         self.lifecycle.last_error()
     }
 
+    /// Whether the node has stopped only because of a hung call, so that a new process should start
+    /// it again at once.
+    pub fn needs_new_process(&self) -> bool {
+        let has_hung = matches!(self.lifecycle.outcome(), Some(Err(error)) if error.is_hung_call());
+        has_hung && !self.lifecycle.stopper().is_requested()
+    }
+
     /// Asks the node to stop, without waiting.
     pub fn stop(&self) {
         self.lifecycle.stopper().stop();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use r2p2::wire::ClientKey;
 
+use super::MethodTag;
 use super::beacon::{Beacon, CALLBACK_NAMES, Running, Signal};
 use crate::id::LogIndex;
 use crate::panics::catch;
@@ -37,6 +38,7 @@ r2p2::counters! {
 #[derive(Clone, Debug)]
 pub struct CountedMethod {
     name: String,
+    tag: MethodTag,
     counters: MethodCounters,
 }
 
@@ -173,6 +175,7 @@ impl Lookup {
             if known.is_none() {
                 methods.push(CountedMethod {
                     name: name.clone(),
+                    tag: MethodTag::of(name),
                     counters: MethodCounters::default(),
                 });
             }
@@ -191,6 +194,7 @@ impl Calls {
     pub(super) fn new(service: &dyn Machine) -> Self {
         let mut methods = vec![CountedMethod {
             name: MethodTable::UNKNOWN.to_owned(),
+            tag: MethodTag::of(MethodTable::UNKNOWN),
             counters: MethodCounters::default(),
         }];
         let active = Lookup::new(table_of(service), &mut methods);
@@ -322,6 +326,11 @@ impl Calls {
         if is_replier && call.failure.is_some() {
             self.latest_failed = Some(*call);
         }
+    }
+
+    #[inline]
+    pub(super) fn tag_of(&self, request: &[u8]) -> MethodTag {
+        self.methods[self.active.method_of(request)].tag
     }
 
     pub(super) fn name_of(&self, request: &[u8]) -> &str {

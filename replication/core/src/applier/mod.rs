@@ -7,6 +7,7 @@
 //! node was chosen to answer the request only affects the packets that are sent.
 
 mod beacon;
+mod call_history;
 mod calls;
 mod config;
 mod containment;
@@ -64,6 +65,7 @@ use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
 use beacon::show;
 pub use beacon::{Beacon, CallId, GivenUp, Running};
+pub use call_history::{CallHistory, FINISHED_CALLS_MAX, FinishedCalls, Interruption, LastRun};
 use calls::Calls;
 pub use calls::{Call, CallFailure, CallerKey, CountedMethod, MethodCounters};
 pub use config::ApplierConfig;
@@ -83,7 +85,7 @@ pub use replicated::ApplyReport;
 use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
 pub use running_reads::RunningReads;
-pub(crate) use running_reads::{QueuedRead, ReadName};
+pub(crate) use running_reads::{MethodTag, QueuedRead, ReadName};
 use scheduler::{BorrowedApplier, NextAction, Plan, Retired, Route, Scheduler, Started};
 pub use scheduler::{Job, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
@@ -1108,6 +1110,11 @@ impl Applier {
             {
                 return Ok(Effect::ReadElsewhere);
             }
+            let method = self.calls.tag_of(body);
+            if self.running_reads.refuses(method) && !has_begun {
+                return Ok(Effect::ReadElsewhere);
+            }
+            self.running_reads.set_method(method);
             // If the read turns out to be slow, this lets the network thread answer a
             // retransmission with IN_PROGRESS while we are inside the service.
             self.running_reads.enter(&entry.request);
@@ -1331,6 +1338,12 @@ impl Applier {
         ) {
             return self.postpone(read.clone());
         }
+
+        let method = self.calls.tag_of(body);
+        if self.running_reads.refuses(method) {
+            return self.count_effect(Effect::ReadElsewhere);
+        }
+        self.running_reads.set_method(method);
 
         let index = self.applied();
         let sessions = self.sessions();

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use super::Work;
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
+use crate::mixing::mix_bytes;
 use crate::panics::lock;
 
 /// Names a session's read across retransmissions, whether or not it is part of a bundle.
@@ -33,8 +34,22 @@ impl ReadName {
         }
     }
 
+    pub(crate) const fn is_sessionless(self) -> bool {
+        self.seq == 0
+    }
+
     pub(crate) const fn key(self) -> u64 {
         self.key
+    }
+}
+
+/// A hash of a method's name, which is the same in every build and on every node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct MethodTag(pub(crate) u64);
+
+impl MethodTag {
+    pub(crate) fn of(name: &str) -> Self {
+        Self(mix_bytes(name.as_bytes()))
     }
 }
 
@@ -57,21 +72,28 @@ pub struct RunningReads(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     /// The latest read on the applier's own thread, and whether it is still running. Every read
-    /// writes these four, so they aren't behind a lock.
+    /// writes these five, so they aren't behind a lock.
     key: AtomicU64,
     client: AtomicU64,
     seq: AtomicU64,
+    method: AtomicU64,
     is_blocking: AtomicBool,
     /// Reads that have borrowed partitions. Bounded by the scheduler's window.
-    in_jobs: Mutex<Vec<ReadName>>,
+    in_jobs: Mutex<Vec<(ReadName, MethodTag)>>,
     /// Reads that have a view or wait for one. Bounded by the limits on those.
     on_views: Mutex<Vec<ReadName>>,
+    /// Those that a worker has begun. Bounded by the workers.
+    begun_on_views: Mutex<Vec<ReadName>>,
     /// Those that no client asks about any more. Bounded by the node's retried reads.
     abandoned: Mutex<BTreeSet<ReadName>>,
     /// The copies that must not start. Bounded by the applier's queue.
     withdrawn: Mutex<BTreeSet<QueuedRead>>,
     /// Lets every other read avoid that lock.
     has_withdrawn: AtomicBool,
+    /// The methods that must not start. Bounded by what the members report.
+    refused: Mutex<BTreeSet<MethodTag>>,
+    /// Lets every read avoid that lock.
+    has_refused: AtomicBool,
 }
 
 impl RunningReads {
@@ -92,15 +114,68 @@ impl RunningReads {
         self.0.is_blocking.store(false, Ordering::Relaxed);
     }
 
-    pub(super) fn add_job(&self, request: &RequestHead) {
-        lock(&self.0.in_jobs).push(ReadName::of(request));
+    /// Records the method of the read that is about to [enter](Self::enter).
+    #[inline]
+    pub(super) fn set_method(&self, method: MethodTag) {
+        self.0.method.store(method.0, Ordering::Relaxed);
+    }
+
+    pub(super) fn add_job(&self, request: &RequestHead, method: MethodTag) {
+        lock(&self.0.in_jobs).push((ReadName::of(request), method));
     }
 
     pub(super) fn remove_job(&self, request: &RequestHead) {
-        let mut names = lock(&self.0.in_jobs);
-        if let Some(position) = names.iter().position(|name| *name == ReadName::of(request)) {
+        let mut jobs = lock(&self.0.in_jobs);
+        if let Some(position) = jobs.iter().position(|job| job.0 == ReadName::of(request)) {
+            jobs.swap_remove(position);
+        }
+    }
+
+    /// Returns the reads that writes may have to wait for.
+    pub(crate) fn in_the_way(&self) -> Vec<(ReadName, MethodTag)> {
+        let mut reads = lock(&self.0.in_jobs).clone();
+        if self.is_blocking() {
+            let method = MethodTag(self.0.method.load(Ordering::Relaxed));
+            reads.push((self.latest(), method));
+        }
+        reads
+    }
+
+    pub(super) fn set_begun_on_view(&self, name: ReadName, is_running: bool) {
+        let mut names = lock(&self.0.begun_on_views);
+        if is_running {
+            names.push(name);
+        } else if let Some(position) = names.iter().position(|begun| *begun == name) {
             names.swap_remove(position);
         }
+    }
+
+    /// Like [`contains`](Self::contains), but without the reads that wait for a view or a worker.
+    pub(crate) fn has_begun(&self, name: ReadName) -> bool {
+        self.in_the_way().iter().any(|read| read.0 == name)
+            || lock(&self.0.begun_on_views).contains(&name)
+    }
+
+    pub(crate) fn set_refused(&self, methods: BTreeSet<MethodTag>) {
+        let has_refused = !methods.is_empty();
+        *lock(&self.0.refused) = methods;
+        self.0.has_refused.store(has_refused, Ordering::Relaxed);
+    }
+
+    /// Whether the node is having the reads of any method dropped, so that one member stays free.
+    pub fn is_refusing(&self) -> bool {
+        self.0.has_refused.load(Ordering::Relaxed)
+    }
+
+    /// Whether a client's read of `method` must be dropped without a reply.
+    #[inline]
+    pub(crate) fn refuses(&self, method: MethodTag) -> bool {
+        self.0.has_refused.load(Ordering::Relaxed) && self.find_refused(method)
+    }
+
+    #[cold]
+    fn find_refused(&self, method: MethodTag) -> bool {
+        lock(&self.0.refused).contains(&method)
     }
 
     pub(super) fn set_on_views<'a>(&self, requests: impl Iterator<Item = &'a RequestHead>) {
@@ -180,7 +255,7 @@ impl RunningReads {
     pub(crate) fn contains(&self, name: ReadName) -> bool {
         name.seq != 0
             && ((self.is_blocking() && name == self.latest())
-                || lock(&self.0.in_jobs).contains(&name)
+                || lock(&self.0.in_jobs).iter().any(|job| job.0 == name)
                 || lock(&self.0.on_views).contains(&name))
     }
 }

@@ -17,8 +17,8 @@ use super::calls::Calls;
 use super::reader::{Finished, ReadResult, Reader};
 use super::reply_writer::{HeaderFields, ReplyWriter};
 use super::{
-    ApplierCounters, LocalQuery, LocalReadError, LocalReply, RunningReads, Transmit, Unavailable,
-    Work,
+    ApplierCounters, LocalQuery, LocalReadError, LocalReply, ReadName, RunningReads, Transmit,
+    Unavailable, Work,
 };
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
@@ -68,10 +68,13 @@ impl SlowRead {
             return;
         }
 
+        let name = reader.remote().map(|read| ReadName::of(&read.request));
+        name.inspect(|name| self.shared.set_begun_on_view(*name, true));
         let query = |context: &_| catch(|| view(reader.body(), context, &mut self.reply)).err();
         (self.panic, self.expiry) = show(self.signal.as_ref().map(Signal::borrow), || {
             time_use::observe(&mut self.context, query)
         });
+        name.inspect(|name| self.shared.set_begun_on_view(*name, false));
     }
 
     /// Whether the read was dropped, and so gets no reply.

@@ -30,6 +30,7 @@ pub(super) const READ_ACK: u8 = 37;
 pub(super) const DEAF: u8 = 40;
 pub(super) const SLOW_SERVICE: u8 = 41;
 pub(super) const EXECUTION_REPORT: u8 = 42;
+pub(super) const OCCUPATION: u8 = 43;
 pub(super) const STANDS: u8 = 44;
 
 /// Whether a node may send this kind of message before it has a term.

@@ -8,6 +8,7 @@ mod bodies;
 mod execution;
 mod kind;
 mod located;
+mod occupation;
 pub mod pending_appends;
 mod read_index;
 mod repair;
@@ -28,6 +29,7 @@ pub use hovercraft_multicast::message::{
 };
 use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
+pub use occupation::Occupation;
 pub use read_index::{ReadAck, ReadIndex, ReadQuery, ReadRound};
 pub use repair::{RepairFetch, RepairOffer, RepairReply};
 pub use snapshot::{
@@ -56,6 +58,8 @@ pub enum Message {
     ReadRound(ReadRound),
     /// A follower confirms the term, or requests a read index.
     ReadAck(ReadAck),
+    /// The reads in which the sender is stuck, if any. Only sent in format 2.
+    Occupation(Occupation),
     /// Request for a vote or pre-vote.
     Vote(Vote),
     /// Reply to a Vote.
@@ -236,6 +240,7 @@ impl Message {
             Self::CommitNotice(_) => "commit_notice",
             Self::ReadRound(_) => "read_round",
             Self::ReadAck(_) => "read_ack",
+            Self::Occupation(_) => "occupation",
             Self::Vote(vote) if vote.pre => "pre_vote",
             Self::Vote(_) => "vote",
             Self::VoteReply(_) => "vote_reply",
@@ -295,6 +300,7 @@ impl Message {
             Self::CommitNotice(notice) => to.u64(notice.commit),
             Self::ReadRound(round) => round.emit(&mut to),
             Self::ReadAck(ack) => ack.emit(&mut to),
+            Self::Occupation(occupation) => occupation.emit(&mut to),
             Self::Vote(vote) => vote.emit(&mut to),
             Self::VoteReply(reply) => reply.emit(&mut to),
             Self::TimeoutNow => {}
@@ -377,6 +383,7 @@ impl Message {
             }),
             kind::READ_ROUND => Self::ReadRound(ReadRound::parse(&mut from)?),
             kind::READ_ACK => Self::ReadAck(ReadAck::parse(&mut from)?),
+            kind::OCCUPATION => Self::Occupation(Occupation::parse(&mut from)?),
             kind::VOTE => Self::Vote(Vote::parse(&mut from)?),
             kind::VOTE_REPLY => Self::VoteReply(VoteReply::parse(&mut from)?),
             kind::TIMEOUT_NOW => Self::TimeoutNow,
@@ -434,6 +441,7 @@ impl Message {
             Self::CommitNotice(_) => kind::COMMIT_NOTICE,
             Self::ReadRound(_) => kind::READ_ROUND,
             Self::ReadAck(_) => kind::READ_ACK,
+            Self::Occupation(_) => kind::OCCUPATION,
             Self::Vote(_) => kind::VOTE,
             Self::VoteReply(_) => kind::VOTE_REPLY,
             Self::TimeoutNow => kind::TIMEOUT_NOW,

@@ -479,6 +479,17 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         missing,
         number().prop_map(|min| Message::Behind(Behind { min })),
         any::<u64>().prop_map(Message::Locate),
+        (
+            any::<(bool, bool)>(),
+            prop::collection::vec(any::<u64>(), 0..=Occupation::METHODS_MAX)
+        )
+            .prop_map(|((is_free, wants_restart), methods)| Message::Occupation(
+                Occupation {
+                    is_free,
+                    wants_restart,
+                    methods,
+                }
+            )),
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
         any::<u8>().prop_map(Message::Deaf),

@@ -660,6 +660,25 @@ impl Node {
         self.parts.retried_reads.running()
     }
 
+    /// Tells the node that a read has been running for longer than `limit`, and returns whether to
+    /// give up on it now by restarting. Otherwise, call this again at least twice a second.
+    ///
+    /// The node stays while a client waits for a long read, and lets the members restart in turn.
+    pub fn handle_overdue_read(&mut self, now: Instant, limit: Duration) -> bool {
+        let parts = &mut self.parts;
+        // A client that has waited all along began to ask a few milliseconds after the start.
+        !parts.retried_reads.is_any_awaited(now, limit / 2)
+            && parts
+                .stuck_reads
+                .request_restart(now, limit, parts.replica.raft())
+    }
+
+    /// Drops clients' reads of `method` for a while, because they have been killing this node.
+    pub fn quarantine_reads(&mut self, now: Instant, method: &str) {
+        let running = self.parts.retried_reads.running();
+        self.parts.stuck_reads.quarantine(now, method, running);
+    }
+
     /// Whether the node is waiting for the applier to make progress.
     ///
     /// If not, an applier thread can skip waking the driver, which then reports the progress before

@@ -28,6 +28,7 @@ use crate::node::requests::local_reads::{LocalRead, LocalReads};
 use crate::node::requests::reads::Reads;
 use crate::node::requests::refusals::RefusalLog;
 use crate::node::requests::retried_reads::RetriedReads;
+use crate::node::requests::stuck_reads::StuckReads;
 use crate::node::roles::election::Election;
 use crate::node::roles::follower::Follower;
 use crate::node::roles::leader::Leader;
@@ -63,6 +64,7 @@ pub(super) struct Parts {
     pub(super) execution: Execution,
     pub(super) reads: Reads,
     pub(super) retried_reads: RetriedReads,
+    pub(super) stuck_reads: StuckReads,
     pub(super) local_reads: LocalReads,
     pub(super) bodies: Bodies,
     pub(super) load: Load,
@@ -130,6 +132,7 @@ impl Parts {
             execution,
             reads: Reads::new(config),
             retried_reads: RetriedReads::default(),
+            stuck_reads: StuckReads::new(config.me),
             local_reads: LocalReads::new(config, classify),
             bodies: Bodies::new(config, sessionless),
             load: Load::new(now),

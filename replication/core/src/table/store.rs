@@ -1,6 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
 use bytes::Bytes;
@@ -79,6 +80,8 @@ impl Store {
             failure: OnceLock::new(),
             set_aside_lock: Mutex::default(),
             read_views: Mutex::default(),
+            engines: Mutex::default(),
+            is_released: AtomicBool::new(false),
         });
         let mut state = State {
             last_file_number: numbers.last().copied().unwrap_or(0),
@@ -171,6 +174,23 @@ impl Store {
         self.remove_leftovers()?;
         saved.file().engine().reclaim();
         Ok(())
+    }
+
+    /// Lets another store open the files, although a hung call still uses this one. No checkpoint
+    /// or import may be running.
+    pub fn release(&self) {
+        let directory = &self.directory;
+        // With a failure on record, a read that misses a file doesn't set the tables aside.
+        let guard = lock(&directory.set_aside_lock);
+        let stopped = StorageError::Io("the node has closed its tables".to_owned().into());
+        _ = directory.failure.set(stopped);
+        drop(guard);
+
+        directory.is_released.store(true, Ordering::SeqCst);
+        let engines = std::mem::take(&mut *lock(&directory.engines));
+        for engine in engines.iter().filter_map(Weak::upgrade) {
+            engine.release();
+        }
     }
 
     /// Whether recent reads have waited for the disk.

@@ -51,6 +51,7 @@ pub(super) struct Directory {
     warm_up: OnceLock<Thread>,
     last_number: AtomicU64,
     working_space: Mutex<u64>,
+    is_released: AtomicBool,
 }
 
 impl Directory {
@@ -82,6 +83,7 @@ impl Directory {
             warm_up: OnceLock::new(),
             last_number: AtomicU64::new(0),
             working_space: Mutex::new(0),
+            is_released: AtomicBool::new(false),
         };
         directory.lock(is_read_only)?;
         directory.examine_file_system();
@@ -126,6 +128,16 @@ impl Directory {
         {
             self.counts_blocks_read.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Gives up the lock, after which a file's number may mean another tree's file.
+    pub(super) fn release(&self) {
+        self.is_released.store(true, Ordering::SeqCst);
+        _ = self.handle.unlock();
+    }
+
+    pub(super) fn is_released(&self) -> bool {
+        self.is_released.load(Ordering::SeqCst)
     }
 
     pub(super) fn activity(&self) -> &Activity {

@@ -369,7 +369,7 @@ impl Drop for SortedFile {
             .descriptors()
             .remove_for_table(&(0, self.info.number).into());
 
-        if *self.is_obsolete.get_mut() {
+        if *self.is_obsolete.get_mut() && !self.directory.is_released() {
             // If this fails, the next startup cleans up.
             _ = fs::remove_file(self.path());
             self.directory

@@ -39,7 +39,7 @@ mod warm_up;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, Thread};
 use std::{fmt, fs};
 
@@ -57,7 +57,7 @@ pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 pub(super) struct Lsm {
     tree: Arc<Tree>,
     /// The threads for compaction and the warm-up.
-    threads: Vec<JoinHandle<()>>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
     scrub: Mutex<Scrub>,
 }
 
@@ -81,9 +81,9 @@ impl Lsm {
 
         let runs = loaded.unwrap_or_else(|| Runs::empty(&directory));
         let tree = Arc::new(Tree::new(directory, runs, file_bytes, is_read_only));
-        let mut engine = Self {
+        let engine = Self {
             tree,
-            threads: Vec::new(),
+            threads: Mutex::default(),
             scrub: Mutex::default(),
         };
         if !is_read_only {
@@ -98,7 +98,7 @@ impl Lsm {
     }
 
     fn spawn(
-        &mut self,
+        &self,
         name: &str,
         run: impl FnOnce(&Tree) + Send + 'static,
     ) -> Result<Thread, StorageError> {
@@ -108,8 +108,21 @@ impl Lsm {
             .spawn(move || run(&tree))
             .map_err(io_error)?;
         let thread = handle.thread().clone();
-        self.threads.push(handle);
+        self.threads().push(handle);
         Ok(thread)
+    }
+
+    fn threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
+        self.threads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn stop_threads(&self) {
+        self.tree.close();
+        for handle in self.threads().drain(..) {
+            handle.thread().unpark();
+            _ = handle.join();
+        }
+        self.tree.directory().stop_background_reads();
     }
 }
 
@@ -152,6 +165,11 @@ impl Engine for Lsm {
             .step(&self.tree)
     }
 
+    fn release(&self) {
+        self.stop_threads();
+        self.tree.directory().release();
+    }
+
     fn is_cold(&self) -> bool {
         self.tree.directory().activity().is_cold()
     }
@@ -168,12 +186,7 @@ impl Engine for Lsm {
 
 impl Drop for Lsm {
     fn drop(&mut self) {
-        self.tree.close();
-        for handle in self.threads.drain(..) {
-            handle.thread().unpark();
-            _ = handle.join();
-        }
-        self.tree.directory().stop_background_reads();
+        self.stop_threads();
         self.tree.directory().reset_working_space();
     }
 }

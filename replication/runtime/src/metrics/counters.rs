@@ -13,6 +13,14 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
+    /// Gauges of the calls that the service is executing.
+    pub struct CallGauges;
+
+    /// Time for which the service's oldest unfinished call has run, in steps of 250 ms.
+    longest_call_us,
+}
+
+r2p2::counters! {
     /// Counters of a node's admin requests.
     pub struct AdminCounters;
 

@@ -9,9 +9,9 @@ use hovercraft_config::keys::KeyError;
 use r2p2::Address;
 
 pub use counters::{
-    AdminCounters, DiskCounters, DiskGauges, IdempotencyCounters, IdempotencyGauges, LoopCounters,
-    ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SnapshotStoreCounters,
-    SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
+    AdminCounters, CallGauges, DiskCounters, DiskGauges, IdempotencyCounters, IdempotencyGauges,
+    LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
+    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 
 /// Prefixes each name in `values` with its component, as `component.name`.

@@ -3,6 +3,7 @@
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 use std::{iter, thread};
 
@@ -156,7 +157,14 @@ impl Driver {
     }
 
     /// Runs until the node is asked to stop or fails.
-    pub fn run(self, realtime: bool) -> Result<(), RunError> {
+    ///
+    /// If a call of the service doesn't return, neither may this function. The node still stops,
+    /// and then sends its outcome to `early_end`.
+    pub fn run(
+        self,
+        realtime: bool,
+        early_end: &Sender<Result<(), RunError>>,
+    ) -> Result<(), RunError> {
         let node = self.group.me().node();
         let period = self.takeover_period;
         let needs_spare = self.group.lends_executor();
@@ -170,8 +178,8 @@ impl Driver {
             let _guard = CloseOnDrop(baton);
             let takeovers = iter::from_fn(|| baton.take_over(period)).map(|it| (it, true));
             let mut shifts = first.map(|it| (it, false)).into_iter().chain(takeovers);
-            let result =
-                shifts.find_map(|(driver, is_takeover)| driver.run_shift(baton, is_takeover));
+            let result = shifts
+                .find_map(|(driver, is_takeover)| driver.run_shift(baton, is_takeover, early_end));
             result.unwrap_or(Ok(()))
         };
 
@@ -199,6 +207,7 @@ impl Driver {
         mut self: Box<Self>,
         baton: &Baton<Box<Self>>,
         is_takeover: bool,
+        early_end: &Sender<Result<(), RunError>>,
     ) -> Option<Result<(), RunError>> {
         let mut result = Ok(());
         if is_takeover {
@@ -233,7 +242,13 @@ impl Driver {
                 "the node is stopping because of an error"
             );
         }
-        Some(result.and(self.process.finish()).and(self.group.finish()))
+        let result = result.and(self.process.finish()).and(self.group.finish());
+        if !self.group.has_left_thread_behind() {
+            return Some(result);
+        }
+        drop(self);
+        _ = early_end.send(result);
+        Some(Ok(()))
     }
 
     /// Handles all input. Returns `None` once shutdown is complete.
@@ -299,7 +314,10 @@ impl Driver {
         let now = self.process.now();
         loop {
             self.phase = match self.phase {
-                Phase::Running => Phase::Confirming(now + CONFIRMATION_TIMEOUT),
+                Phase::Running => {
+                    self.group.begin_stop();
+                    Phase::Confirming(now + CONFIRMATION_TIMEOUT)
+                }
                 Phase::Confirming(deadline) => {
                     let is_done = self.group.store_last_hash(now, &mut self.process)?;
                     let extension = if self.group.is_hashing_fields() {

@@ -14,6 +14,7 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_multicast::fan_out::{JoinError, SenderError};
 use r2p2_udp::SetupError;
 
+use super::group::HungCall;
 use super::incompatibility::DataIncompatibility;
 use crate::client::ConnectError;
 use crate::metrics::MetricsError;
@@ -142,6 +143,9 @@ pub enum RunError {
     /// The protocol requires this node to stop, for example because its storage was rolled back.
     #[error(transparent)]
     Stopped(#[from] StopReason),
+    /// A durable node has given up on a call, whose thread may still be running.
+    #[error(transparent)]
+    Hung(#[from] HungCall),
     /// The node can no longer send or receive.
     #[error(
         "the node's sockets failed: {0}; either the system is out of resources or this is a bug"

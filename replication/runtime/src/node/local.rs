@@ -386,6 +386,21 @@ impl Attachment {
         inbox.is_status_requested
     }
 
+    /// Returns how long a local read may take, if any caller is waiting for one.
+    pub(super) fn timeout_if_awaited(&self) -> Option<Duration> {
+        let is_awaited = |call: &Call| {
+            matches!(
+                call,
+                Call::Waiting {
+                    is_for_status: false,
+                    ..
+                }
+            )
+        };
+        let state = self.replica.lock();
+        state.calls.values().any(is_awaited).then_some(self.timeout)
+    }
+
     /// Returns whether a status report was requested, for a node without a core.
     pub(super) fn take_status_request(&self) -> bool {
         std::mem::take(&mut self.replica.lock().inbox.is_status_requested)

@@ -43,7 +43,10 @@ pub struct Activity {
     cache_bytes: u64,
     warm_up_bytes_max: u64,
     warm_up_bytes: AtomicU64,
+    reads_begun: AtomicU64,
     reads: AtomicU64,
+    /// The total wait of all threads.
+    miss_us: AtomicU64,
     slow_reads: AtomicU64,
     execution_wait_us: AtomicU64,
     unprefetched_wait_us: AtomicU64,
@@ -61,6 +64,14 @@ pub enum Wait {
     Prefetched,
     /// It starts only now that its result is needed.
     OnDemand,
+}
+
+/// The counts at the last call of [`Activity::wait_since`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SeenReads {
+    begun: u64,
+    finished: u64,
+    miss_us: u64,
 }
 
 /// Disk space used by running checkpoints and merges, in bytes.
@@ -88,7 +99,9 @@ impl Activity {
             // The other half is for the process itself, and for whatever else the machine runs.
             warm_up_bytes_max: machine::memory().unwrap_or(0) / 2,
             warm_up_bytes: AtomicU64::new(0),
+            reads_begun: AtomicU64::new(0),
             reads: AtomicU64::new(0),
+            miss_us: AtomicU64::new(0),
             slow_reads: AtomicU64::new(0),
             execution_wait_us: AtomicU64::new(0),
             unprefetched_wait_us: AtomicU64::new(0),
@@ -131,6 +144,7 @@ impl Activity {
         };
         let waits_before = (examined_left > 0).then(count_waits);
 
+        self.reads_begun.fetch_add(1, Ordering::Relaxed);
         let started_at = self.clock.now();
         let result = read();
         let now = self.clock.now();
@@ -155,6 +169,8 @@ impl Activity {
     fn count_miss(&self, now: Instant, wait: Duration) {
         self.slow_reads.fetch_add(1, Ordering::Relaxed);
         self.last_miss_at.store(now.as_nanos(), Ordering::Relaxed);
+        self.miss_us
+            .fetch_add(wait.as_micros() as u64, Ordering::Relaxed);
         self.count_execution_wait(Wait::OnDemand, wait);
 
         // Concurrent misses may overwrite each other's update, which does no harm to an estimate.
@@ -195,6 +211,22 @@ impl Activity {
         if kind == Wait::OnDemand {
             self.unprefetched_wait_us
                 .fetch_add(micros, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns for how long threads have waited for the disk since the last call with `seen`, or
+    /// [`Duration::MAX`] if a read has been hanging all that time.
+    pub(crate) fn wait_since(&self, seen: &mut SeenReads) -> Duration {
+        let now = SeenReads {
+            finished: self.reads.load(Ordering::Relaxed),
+            begun: self.reads_begun.load(Ordering::Relaxed),
+            miss_us: self.miss_us.load(Ordering::Relaxed),
+        };
+        let before = std::mem::replace(seen, now);
+        if before.begun > now.finished {
+            Duration::MAX
+        } else {
+            Duration::from_micros(now.miss_us - before.miss_us)
         }
     }
 

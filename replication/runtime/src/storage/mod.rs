@@ -14,6 +14,7 @@ pub use hovercraft_storage::LAYOUTS;
 use hovercraft_storage::directory;
 pub use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, backups, snapshot_store};
 
+pub(crate) use self::activity::SeenReads;
 pub use self::activity::{Activity, Wait};
 pub use self::engines::{Engines, NoEngines, install, installed as engines};
 pub use self::file_system::files;

@@ -788,7 +788,8 @@ impl Process {
                     what: "a read was executed although it had been withdrawn".to_owned(),
                 }));
             }
-            let is_withdrawn = must_skip && effect == Effect::ReadElsewhere;
+            let may_skip = must_skip || node.running_reads().is_refusing();
+            let is_withdrawn = may_skip && effect == Effect::ReadElsewhere;
             let mut reply = None;
             if checkers.is_enabled() && !is_pull && !is_withdrawn {
                 let owed_replies =

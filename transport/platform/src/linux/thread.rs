@@ -37,6 +37,27 @@ pub(crate) fn set_priority(priority: Priority) {
     }
 }
 
+pub(crate) fn own_id() -> u32 {
+    // SAFETY: the call has no preconditions.
+    unsafe { libc::syscall(libc::SYS_gettid) as u32 }
+}
+
+pub(crate) fn demote(id: u32) {
+    // After a thread has exited, its id may belong to another process.
+    if !std::fs::exists(format!("/proc/self/task/{id}")).unwrap_or(false) {
+        return;
+    }
+    // SAFETY: the struct only contains integers, and the call only reads it.
+    let result = check(unsafe {
+        let parameters: libc::sched_param = std::mem::zeroed();
+        let (call, policy) = (libc::SYS_sched_setscheduler, libc::SCHED_IDLE);
+        libc::syscall(call, id, policy, &raw const parameters) as libc::c_int
+    });
+    if let Err(error) = result {
+        tracing::debug!(%error, "cannot lower the priority of a thread");
+    }
+}
+
 /// Sets the calling thread's scheduling policy and time slice, keeping its niceness.
 fn set_attributes(policy: i32, time_slice: u64) -> io::Result<()> {
     // SAFETY: the call accesses no memory. Niceness is per thread; 0 is the caller.

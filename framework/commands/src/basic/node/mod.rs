@@ -2,13 +2,17 @@ mod watchdog;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hovercraft_config::ClusterConfig;
+use hovercraft_control::log_output;
 use hovercraft_control::node::{NodeError, NodeErrorKind, OnFailure, Supervisor};
 use hovercraft_core::NodeId;
+use hovercraft_platform::child::execute_anew;
 use hovercraft_runtime::node::block_on;
 use hovercraft_runtime::storage::describe_full_disk;
+use r2p2_udp::{Clock, Provider};
 
 use self::watchdog::Watchdog;
 use super::bypass;
@@ -18,6 +22,9 @@ use crate::output::Failure;
 use crate::signals::StopSignals;
 
 const DNS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Less than the 30 s after which Kubernetes kills a pod.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run one node in the foreground, until Ctrl-C.
 ///
@@ -87,14 +94,48 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if let Some(entry) = config.entry(id) {
         bypass::attach_and_drop_capabilities(&config, &entry.advertised())?;
     }
+    let started = Arc::new(OnceLock::new());
+    signals.forward({
+        let started = Arc::clone(&started);
+        move || stop_in_time(&started)
+    })?;
     let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop)
         .map_err(to_failure)?;
-    let handle = node.clone();
-    signals.forward(move || handle.stop())?;
+    _ = started.set(node.clone());
     let _watchdog = Watchdog::start(node.clone())?;
 
-    block_on(node.stopped()).map_err(to_failure)?;
+    let outcome = block_on(node.stopped());
+    // A kernel bypass needs the capabilities that this process has dropped for good.
+    if node.needs_new_process() && !Provider::is_bypassing(&config.datapath) {
+        tracing::warn!(node = %id, "starting the program anew, to end the hung thread");
+        log_output::flush(LOG_TIMEOUT);
+        let error = execute_anew();
+        tracing::error!(node = %id, %error, "cannot start the program anew");
+    }
+    outcome.map_err(to_failure)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Stops the node once it has started, and ends the process if that takes too long. The node limits
+/// its wait for a method, but the service can also hang while it's loaded, saved or dropped.
+fn stop_in_time(node: &OnceLock<Supervisor>) {
+    let clock = Clock::new();
+    let deadline = clock.now() + STOP_TIMEOUT;
+    let mut is_requested = false;
+    while clock.now() < deadline {
+        if !is_requested && let Some(node) = node.get() {
+            node.stop();
+            is_requested = true;
+        }
+        std::thread::park_timeout(Duration::from_millis(10));
+    }
+
+    tracing::error!(
+        "the node has not stopped within {STOP_TIMEOUT:?}, so the process exits without waiting \
+         for it; no acknowledged request is lost"
+    );
+    log_output::flush(LOG_TIMEOUT);
+    std::process::exit(1);
 }
 
 /// The exit code tells a process supervisor whether a restart can help.

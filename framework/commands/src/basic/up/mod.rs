@@ -439,13 +439,14 @@ fn restart_killed_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
     cluster.start_roles_among(&killed)
 }
 
-/// Reports nodes that have just died, and returns how many are still running.
+/// Restarts or reports nodes that have just died, and returns how many are still running.
 fn report_dead_nodes(cluster: &mut LocalCluster) -> usize {
-    let dead: Vec<_> = cluster
+    let mut dead: Vec<_> = cluster
         .nodes
         .iter_mut()
         .filter_map(|(id, node)| Some((*id, node.poll_new_exit()?)))
         .collect();
+    dead.retain(|(id, status)| !cluster.restart_if_crashed(*id, *status));
     let alive = cluster
         .nodes
         .values()

@@ -717,13 +717,17 @@ impl Scheduler {
         let ticket = self.first_ticket + position as u64;
         let slot = &mut self.window[position];
         // The node has told the client to take this read elsewhere, so it would run twice.
-        if applier.running_reads.will_skip(&slot.work) {
+        let is_withdrawn = applier.running_reads.will_skip(&slot.work);
+        let request = Request::from_work(&slot.work, self.me).expect("only requests start");
+        let is_client_read =
+            request.class == Class::Read && !matches!(slot.work, Work::LocalRead { .. });
+        let method = is_client_read.then(|| applier.calls.tag_of(request.body));
+        if is_withdrawn || method.is_some_and(|method| applier.running_reads.refuses(method)) {
             slot.state = State::Read;
             slot.claim = Claim::default();
             return NextAction::Return(SchedulerAction::Executed(ticket, Duration::ZERO));
         }
 
-        let request = Request::from_work(&slot.work, self.me).expect("only requests start");
         let caller = match slot.work {
             Work::LocalRead { .. } => Caller::NONE,
             _ => applier.sessions().caller(request.head),
@@ -792,8 +796,8 @@ impl Scheduler {
             applier.replicated.settings().reply_max,
             self.spare_jobs.pop(),
         );
-        if let Some(read) = job.client_read() {
-            applier.running_reads.add_job(read);
+        if let Some((read, method)) = job.client_read().zip(method) {
+            applier.running_reads.add_job(read, method);
         }
 
         slot.state = State::Running;

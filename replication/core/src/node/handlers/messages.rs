@@ -2,7 +2,7 @@ use bytes::Bytes;
 use r2p2::server::Via;
 
 use super::replication::{self, RequestSource, retry_pending_appends, try_follow_leader};
-use super::{commands, direct_reads, elections, snapshot_store, verdicts};
+use super::{commands, direct_reads, elections, slow_reads, snapshot_store, verdicts};
 use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, Piece, RepairFetch};
@@ -74,6 +74,10 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
         }
         (Message::SlowService, _) => {}
         (Message::Deaf(count), _) => parts.election.record_deaf_leader(cx.now, count),
+        (Message::Occupation(occupation), _) => {
+            parts.stuck_reads.record(cx.now, from, occupation);
+            slow_reads::watch_stuck_reads(parts);
+        }
         (Message::Fetch(fetch), _) => parts.bodies.handle_fetch(from, &fetch, cx),
         (Message::Bodies(bodies), _) => handle_bodies(parts, from, bodies),
         // The requests are probably in our socket. Fetched copies would jump that queue and miss

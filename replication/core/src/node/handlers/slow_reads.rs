@@ -10,8 +10,10 @@ use crate::applier::{QueuedRead, ReadName};
 use crate::config::Mode;
 use crate::id::NodeId;
 use crate::log::entry::RequestHead;
+use crate::node::context::context;
 use crate::node::parts::Parts;
 use crate::node::requests::intake::ClientRequest;
+use crate::node::requests::stuck_reads::ServiceProgress;
 
 /// A queue that hasn't moved for this long is stuck behind slow work, rather than just long. It
 /// must be less than a client's first timeout.
@@ -36,6 +38,18 @@ pub(super) fn handle_pull(parts: &mut Parts, request: &RequestHead) {
     if parts.retried_reads.running().is_blocking() && is_stuck(parts) {
         parts.out.send_in_progress(request, Notice::Queued);
     }
+}
+
+/// Keeps reads that may never return from taking the last free member.
+pub(super) fn watch_stuck_reads(parts: &mut Parts) {
+    let service = ServiceProgress {
+        is_healthy: parts.execution.is_healthy(),
+        stalled_for: parts.load.stalled_for(parts.now),
+        progress_at: parts.execution.progress_at(),
+    };
+    parts
+        .stuck_reads
+        .advance(parts.retried_reads.running(), service, context!(parts));
 }
 
 /// Returns `true` if `request` is a retransmitted read that needs no further handling.

@@ -1,6 +1,6 @@
 use super::commands::{check_time_of_day, try_change};
 use super::elections::{campaign_if_due, suspect_leader, transfer_leadership};
-use super::{snapshot_store, verdicts};
+use super::{slow_reads, snapshot_store, verdicts};
 use crate::consensus::Consensus;
 use crate::node::context::context;
 use crate::node::output::deadline::Deadline;
@@ -143,6 +143,7 @@ fn tick(parts: &mut Parts) {
         .running()
         .forget_withdrawn(parts.execution.applied(), parts.reads.last_executed());
     parts.retried_reads.tick(now);
+    slow_reads::watch_stuck_reads(parts);
     if parts.leader.is_some() {
         tick_as_leader(parts);
     } else {

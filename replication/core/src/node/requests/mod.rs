@@ -7,6 +7,7 @@
 //! | [`intake`] | admission, the quota, gateway feedback |
 //! | [`reads`] | direct reads |
 //! | [`retried_reads`] | reads that have timed out, and may be slow |
+//! | [`stuck_reads`] | reads that occupy a member, and may never return |
 //! | [`local_reads`] | local reads |
 //! | [`load`] | queueing delay and overload detection |
 //! | [`refusals`] | the log of refused requests |
@@ -21,3 +22,4 @@ pub(super) mod local_reads;
 pub(super) mod reads;
 pub(super) mod refusals;
 pub(super) mod retried_reads;
+pub(super) mod stuck_reads;

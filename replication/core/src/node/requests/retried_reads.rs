@@ -153,6 +153,16 @@ impl RetriedReads {
             })
     }
 
+    /// Whether a client still waits for a read that has begun, and that it first asked about at
+    /// least `age` ago.
+    pub(crate) fn is_any_awaited(&self, now: Instant, age: Duration) -> bool {
+        self.reads.iter().any(|(name, read)| {
+            now.since(read.first_seen) >= age
+                && !read.is_abandoned(now)
+                && self.running.has_begun(*name)
+        })
+    }
+
     /// Forgets old reads.
     pub(crate) fn tick(&mut self, now: Instant) {
         if now < self.next_sweep {

@@ -63,6 +63,10 @@ pub trait Engine: Debug + Send + Sync {
     /// Collects garbage, blocking until free space is above the floor or nothing more can be freed.
     fn reclaim(&self) {}
 
+    /// Lets another engine open the file, although a thread may never drop this one. Afterwards,
+    /// this engine changes nothing on disk, and its reads may fail.
+    fn release(&self) {}
+
     /// Returns whether enough reads wait for the disk to make prefetching worthwhile.
     fn is_cold(&self) -> bool {
         false

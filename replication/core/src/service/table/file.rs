@@ -17,6 +17,9 @@ pub(crate) struct Directory {
     pub(crate) set_aside_lock: Mutex<()>,
     /// The views of slow reads that use these files.
     pub(crate) read_views: Mutex<Vec<Weak<dyn FileReader>>>,
+    pub(crate) engines: Mutex<Vec<Weak<dyn Engine>>>,
+    /// The files may belong to another store by now.
+    pub(crate) is_released: AtomicBool,
 }
 
 /// A view that may outlive the store, and so has to give up its file when the node stops.
@@ -41,7 +44,7 @@ struct FileGuard {
 
 impl Drop for FileGuard {
     fn drop(&mut self) {
-        if *self.is_obsolete.get_mut() {
+        if *self.is_obsolete.get_mut() && !self.directory.is_released.load(Ordering::SeqCst) {
             // If this fails, the next start removes it.
             _ = self.directory.files.remove(self.number);
         }
@@ -51,6 +54,11 @@ impl Drop for FileGuard {
 impl TableFile {
     pub(crate) fn open(directory: &Arc<Directory>, number: u64) -> Result<Arc<Self>, StorageError> {
         let engine = directory.files.open(number)?;
+        let mut engines = lock(&directory.engines);
+        engines.retain(|engine| engine.strong_count() > 0);
+        engines.push(Arc::downgrade(&engine));
+        drop(engines);
+
         let name = FileGuard {
             directory: Arc::clone(directory),
             number,

@@ -88,7 +88,7 @@ impl MethodTimes {
             key = %call.key(),
             failure = call.failure().map(|failure| failure.name()),
             errors_so_far = methods[call.method()].counters().errors,
-            "a call failed; its client has the full error"
+            "a call failed"
         );
         true
     }

@@ -4,6 +4,7 @@ mod destinations;
 mod execution;
 mod snapshot_store;
 mod status_requests;
+mod watchdog;
 
 use std::sync::Arc;
 use std::thread;
@@ -32,6 +33,8 @@ use execution::{
 };
 use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
+use watchdog::Watchdog;
+pub use watchdog::{HungCall, longest_call};
 
 use super::data::LoadedData;
 use super::error::{RunError, StartError};
@@ -52,6 +55,8 @@ pub(super) struct Group {
     node: Node,
     execution: Box<dyn Execution>,
     snapshot_store: SnapshotThread,
+    /// Dropped after `execution` has dismissed the workers, and the tables are no longer written.
+    watchdog: Watchdog,
     stale_store: StaleStoreMark,
     publisher: Publisher,
     ready_until: Option<Instant>,
@@ -147,6 +152,20 @@ impl Group {
         applier_config.settings.cluster = cluster;
         applier_config.settings.service = Arc::new(node_config.service.own().with_version(0));
 
+        let (watchdog, verdicts) = Watchdog::start(
+            member,
+            clock,
+            watchdog::Threads {
+                workers,
+                has_partitions: node_config.workers > 0,
+                is_pipelined: service.in_flight_max() > 0,
+            },
+            directory
+                .as_deref()
+                .map(|directory| (directory, boot_id, &stored)),
+            durable.as_ref().map(|durable| durable.tables.clone()),
+        )?;
+
         let resignation = node_config.timing.election_min();
         let wal: &mut dyn Wal = match &mut durable {
             Some(durable) => &mut durable.wal,
@@ -155,6 +174,9 @@ impl Group {
         let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored, wal)?;
         for entry in &config.nodes {
             node.handle_address(entry.node(), entry.resolved_addresses().as_slice());
+        }
+        if let Some(method) = &verdicts.fatal_read {
+            node.quarantine_reads(clock.now(), method);
         }
         node.set_host_name(config.names.host_of(id));
 
@@ -171,8 +193,10 @@ impl Group {
             OnPanic::Halt
         };
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
-        let mut applier =
-            Applier::new(service, applier_config).with_running_reads(node.running_reads());
+        let mut applier = Applier::new(service, applier_config)
+            .with_running_reads(node.running_reads())
+            .with_beacon(watchdog.beacon())
+            .with_given_up(verdicts.given_up);
         let waker = endpoint.waker();
         if let Some(store) = table_store {
             let reads_disk = store.checkpoint().is_some() || applier.has_tables();
@@ -210,6 +234,7 @@ impl Group {
             local: local.attach(endpoint.waker(), config.client_options().timeout),
             node,
             execution,
+            watchdog,
             snapshot_store,
             stale_store: StaleStoreMark::new(directory, stale_store),
             publisher,
@@ -302,6 +327,7 @@ impl Group {
             process.has_events() || now >= self.next_timer_at || process.is_network_check_due(now);
         if self.is_slow_path {
             self.handle_slow_events(now, process);
+            self.watchdog.look(now, &mut self.node, &self.local)?;
         }
         self.report_persisted(now, process);
         self.flush_outputs(now, process)?;
@@ -463,8 +489,24 @@ impl Group {
         deadline
     }
 
+    /// Records that the node is stopping, so that a death from now on isn't blamed on a call.
+    pub(super) fn begin_stop(&self) {
+        self.watchdog.begin_stop();
+    }
+
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
-        self.snapshot_store.finish().and(self.execution.finish())
+        self.begin_stop();
+        let stored = self.snapshot_store.finish();
+        let executed = self.execution.finish(self.watchdog.patience());
+        if matches!(executed, Ok(false)) {
+            self.watchdog.leave_thread_behind();
+        }
+        stored.and(executed.map(drop))
+    }
+
+    /// Whether [`Group::finish`] has stopped waiting for the thread that executes the log.
+    pub(super) fn has_left_thread_behind(&self) -> bool {
+        self.watchdog.has_left_thread_behind()
     }
 
     /// Handles all pending outputs of the core. Work for the applier is only queued.
@@ -512,7 +554,7 @@ impl Group {
                     return Err(reason.into());
                 }
                 Output::Timeout(deadline, _) => {
-                    self.next_timer_at = deadline;
+                    self.next_timer_at = deadline.min(self.watchdog.next_look());
                     self.stopwatch
                         .record_log_end(now, self.node.consensus().log().last());
                     return process.transmit(self.node.load());
@@ -600,6 +642,7 @@ impl Group {
         counters.extend(self.execution.counters());
         counters.extend(self.snapshot_store.counters());
         counters.extend(self.status_requests.counters());
+        counters.extend(self.watchdog.counters());
         counters.extend(process.counters(now));
         status.counters.extend(
             counters

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hovercraft_config::bind::{bind, join_error_key, sender_error_key};
 use hovercraft_config::keys::{KeyError, Keys};
@@ -401,7 +401,7 @@ impl Sockets {
             .zip(self.queues.protector())
             .map(|(config, receiver)| PacketProtector::new(config).sending_for(receiver));
         ReplySender {
-            datapath: Protected::new(network, protector),
+            datapath: Arc::new(Mutex::new(Some(Protected::new(network, protector)))),
         }
     }
 
@@ -460,20 +460,35 @@ impl<D: Queues> Queues for Network<D> {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct ReplySender {
-    datapath: Protected<Network<Arc<dyn Sender>>>,
+    /// `None` once closed. Only that contends for the lock.
+    datapath: Arc<Mutex<Option<ReplyDatapath>>>,
 }
+
+type ReplyDatapath = Protected<Network<Arc<dyn Sender>>>;
 
 impl ReplySender {
     pub(crate) fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        self.datapath.transmit(batch)
+        match &mut *self.lock() {
+            Some(datapath) => datapath.transmit(batch),
+            None => Err(io::ErrorKind::NotConnected.into()),
+        }
+    }
+
+    /// Frees the node's ports, even if a hung thread keeps a clone.
+    pub(crate) fn close(&self) {
+        *self.lock() = None;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<ReplyDatapath>> {
+        self.datapath.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
-        match self.datapath.inner() {
-            Network::Plain(_) => Vec::new(),
-            Network::Faulty(faulty) => {
+        match self.lock().as_ref().map(|datapath| datapath.inner()) {
+            None | Some(Network::Plain(_)) => Vec::new(),
+            Some(Network::Faulty(faulty)) => {
                 socket_counters("faults", "replies", faulty.fault_counters(REQUESTS).iter())
                     .collect()
             }

@@ -156,6 +156,41 @@ fn the_hedge_answers_a_read_that_hangs() {
     }
 }
 
+/// See docs/internals/protocol/hangs.md#reads.
+#[test]
+fn endless_reads_never_take_the_last_free_node() {
+    for is_one_down in [false, true] {
+        for (path, setup) in [("logged", logged()), ("direct", direct())] {
+            let mut s = start(setup, 600 * SECOND);
+            if is_one_down {
+                let follower = s.followers()[0];
+                s.node_mut(follower).kill();
+                s.run_for(SECOND);
+            }
+            for value in 0..4 {
+                s.client(1).begin(Get(1));
+                s.run_for(1500 * MS);
+                s.client(0).value_within(3 * SECOND, Set(2, value));
+            }
+            let refuses = |id: u16| {
+                s.node(id)
+                    .is_some_and(|it| it.running_reads().is_refusing())
+            };
+            assert!(s.all().into_iter().any(refuses), "{path}");
+        }
+    }
+}
+
+#[test]
+fn a_report_that_the_last_free_node_drops_runs_once_another_is_free() {
+    for (path, setup) in [("logged", logged()), ("direct", direct())] {
+        let mut s = start(setup, 3 * SECOND);
+        s.client(1).begin(Get(1));
+        s.run_for(2 * SECOND);
+        assert_eq!(s.client(0).value_within(7 * SECOND, Get(1)), 10, "{path}");
+    }
+}
+
 #[test]
 fn a_hedge_whose_reply_is_lost_is_repeated() {
     let mut s = start(logged(), 60 * SECOND);

@@ -20,11 +20,13 @@
 //! | `values` | 1 | stores values of many shapes |
 //! | `bank` | 1 | a parallel service with accounts |
 //! | `alarms` | 1 | slow timers that are due together |
+//! | `hangs`, `-parallel`, `-embedded` | 1 | calls that hang or overflow the stack |
 //! | `host` | 1 | nests the commands in its own clap parser |
 
 mod alarms;
 mod bank;
 mod first;
+mod hangs;
 mod host;
 mod hosts;
 mod rows;
@@ -329,6 +331,20 @@ fn run<S: Service + Default>() -> ExitCode {
     Program::new("jobs").app(App::new("jobs", S::default)).run()
 }
 
+/// Embeds a node, given the arguments `node --id ID --config FILE`.
+fn embed_hangs() -> ExitCode {
+    tracing_subscriber::fmt().with_ansi(false).init();
+    let arguments: Vec<String> = std::env::args().collect();
+    let id = hovercraft::NodeId(arguments[3].parse().expect("the id is a number"));
+    let config = hovercraft::ClusterConfig::load(&arguments[5]).expect("the file is valid");
+
+    let node = hovercraft::Node::spawn(&config, id, "jobs", hangs::Hangs::default);
+    match node.and_then(|node| node.blocking_stopped()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
 fn main() -> ExitCode {
     match std::env::var("JOBS_PROGRAM").unwrap_or_default().as_str() {
         "first" => run::<first::Jobs>(),
@@ -338,6 +354,9 @@ fn main() -> ExitCode {
         "inserted-raised" => run::<inserted::Jobs<2>>(),
         "migrated" => run::<migrated::Jobs<2>>(),
         "third" => run::<migrated::Jobs<3>>(),
+        "hangs" => run::<hangs::Hangs>(),
+        "hangs-parallel" => run::<hovercraft::service::Parallel<hangs::Hangs>>(),
+        "hangs-embedded" => embed_hangs(),
         "host" => host::main(),
         "hosts-plain" => run::<hosts::plain::Hosts>(),
         "hosts-flawed" => run::<hosts::flawed::Hosts>(),

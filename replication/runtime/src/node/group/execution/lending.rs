@@ -5,6 +5,7 @@
 //! docs/internals/architecture/runtime.md#threads.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use hovercraft_core::id::NodeId;
@@ -15,6 +16,7 @@ use r2p2_udp::{TransmitBatch, Waker};
 use super::inline::Inline;
 use super::{ApplyProgress, Backlog, Execution, ExecutionSetup, Job, Report};
 use crate::node::RunError;
+use crate::node::group::watchdog::STOP_PATIENCE;
 
 pub(in crate::node::group) struct Lending {
     /// `None` while it is lent.
@@ -185,18 +187,21 @@ impl Execution for Lending {
         }
     }
 
-    /// Waits for a run that is still going, because it uses the node's files.
-    fn finish(&mut self) -> Result<(), RunError> {
+    fn finish(&mut self, patience: Duration) -> Result<bool, RunError> {
         if self.executor.is_none() {
-            self.executor = self.sent_back.recv().ok();
+            // The channel is of no use afterwards. Dropping it also frees an executor that is late.
+            let sent_back = std::mem::replace(&mut self.sent_back, bounded(0).1);
+            self.executor = sent_back.recv_timeout(patience).ok();
         }
-        let failure = self.executor.as_mut().and_then(|it| it.failure.take());
-        failure.map_or(Ok(()), Err)
+        match &mut self.executor {
+            Some(executor) => executor.failure.take().map_or(Ok(true), Err),
+            None => Ok(false),
+        }
     }
 }
 
 impl Drop for Lending {
     fn drop(&mut self) {
-        _ = self.finish();
+        _ = self.finish(STOP_PATIENCE);
     }
 }

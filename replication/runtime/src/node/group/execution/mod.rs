@@ -6,6 +6,8 @@ mod runner;
 mod threaded;
 mod workers;
 
+use std::time::Duration;
+
 use hovercraft_core::applier::{
     Applier, ApplyPanic, ApplyReport, ExecutedReads, Halt, Queued, StateDigest, WorkQueue,
 };
@@ -103,7 +105,9 @@ pub(super) trait Execution: Send {
     /// Returns the work queue's counters. The applier's own are in its [`Report`].
     fn counters(&self) -> Vec<(String, u64)>;
 
-    fn finish(&mut self) -> Result<(), RunError>;
+    /// Stops executing, and waits for up to `patience` for the current call. Returns `false` if its
+    /// thread had to be left behind.
+    fn finish(&mut self, patience: Duration) -> Result<bool, RunError>;
 }
 
 #[derive(Debug)]
@@ -204,7 +208,11 @@ impl OnPanic {
         }
         // The panic may quote a request. An application's own subscriber escapes a string field,
         // but not a message.
-        tracing::error!(reason = panic.to_string(), "execution has halted");
+        if panic.is_contained {
+            tracing::error!(reason = panic.to_string(), "a call has failed");
+        } else {
+            tracing::error!(reason = panic.to_string(), "execution has halted");
+        }
         Ok(())
     }
 }

@@ -238,9 +238,9 @@ impl Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.queue.close();
-        // A report can take minutes and changes nothing, so it must not delay the shutdown. Its
-        // thread exits when the query returns.
-        if self.outstanding_view_reads > 0 {
+        // A call may never return. The watchdog waits for those that matter, and a busy thread
+        // exits when its call returns.
+        if self.outstanding > 0 {
             return;
         }
         // Joining can't fail on a service panic, because jobs catch those.

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use hovercraft_core::applier::Work;
@@ -20,6 +21,7 @@ use self::apply::{ApplyThread, BATCH_MAX, Item, Shared};
 use self::deferral::Deferral;
 use super::{ApplyProgress, Backlog, Execution, ExecutionSetup, Executor, Job, Report};
 use crate::node::error::RunError;
+use crate::node::group::watchdog::{STOP_PATIENCE, wait_until};
 use crate::node::handoff::{ReturnReceiver, return_ring};
 use crate::node::process::ReplySender;
 
@@ -38,6 +40,7 @@ pub(in crate::node::group) struct Threaded {
     reports: Receiver<Report>,
     returns: ReturnReceiver<Vec<Job>>,
     shared: Arc<Shared>,
+    replies: ReplySender,
     node: NodeId,
     thread: Option<JoinHandle<Result<(), RunError>>>,
 }
@@ -69,7 +72,7 @@ impl Threaded {
         let shared = Arc::new(Shared::new());
 
         let has_pipeline = applier.has_pipeline();
-        let apply = ApplyThread::new(setup, replies, Arc::clone(&shared));
+        let apply = ApplyThread::new(setup, replies.clone(), Arc::clone(&shared));
         let thread = crate::node::service_thread(format!("{node}-apply"))
             .spawn(move || apply.run(&work, &to_network, returner))?;
 
@@ -84,6 +87,7 @@ impl Threaded {
             reports,
             returns,
             shared,
+            replies,
             node,
             thread: Some(thread),
         })
@@ -97,13 +101,6 @@ impl Threaded {
         to_apply.try_send(item).map_err(|error| match error {
             TrySendError::Full(item) | TrySendError::Disconnected(item) => item,
         })
-    }
-
-    /// Stops the apply thread after its current entry or at its next pause, and joins it.
-    fn stop(&mut self) -> Result<(), RunError> {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        self.to_apply = None;
-        self.join()
     }
 
     fn join(&mut self) -> Result<(), RunError> {
@@ -209,14 +206,24 @@ impl Execution for Threaded {
         self.backlog.counters()
     }
 
-    fn finish(&mut self) -> Result<(), RunError> {
-        self.stop()
+    /// The apply thread stops after its current entry or at its next pause.
+    fn finish(&mut self, patience: Duration) -> Result<bool, RunError> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        self.to_apply = None;
+        // Freeing a large state takes time too, but it ends.
+        let has_exited = || self.thread.is_none() || self.shared.has_exited.load(Ordering::Acquire);
+        if wait_until(self.clock, patience, has_exited) {
+            return self.join().map(|()| true);
+        }
+        self.thread = None;
+        self.replies.close();
+        Ok(false)
     }
 }
 
 impl Drop for Threaded {
     /// Joins the thread if the network thread panicked or never started, and so skipped `finish`.
     fn drop(&mut self) {
-        let _ = self.stop();
+        let _ = self.finish(STOP_PATIENCE);
     }
 }

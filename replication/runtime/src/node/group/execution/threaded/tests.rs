@@ -62,7 +62,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     }
 
     assert!(execution.backlog.jobs.is_empty());
-    execution.finish().unwrap();
+    assert!(execution.finish(GUARD).unwrap());
     assert_eq!(*gate.seen.lock().unwrap(), (1..=total).collect::<Vec<_>>());
 }
 
