@@ -182,7 +182,10 @@ impl Marker<'_> {
         let map = call.receiver.clone();
         let mark = |key: &Expr| {
             let find = quote!(|__state: &mut Self| &mut __state #path);
-            mark_field(&path, quote!(#change(&#map, &(#key), #find)))
+            mark_field(
+                &path,
+                quote!(with_key(&(#key)).#change(&#map, &(#key), #find)),
+            )
         };
         // Binding a variable would move it, even if it is a `&mut` that the call only reborrows.
         if is_variable(&call.args[0]) {

@@ -150,7 +150,10 @@ pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
         "This entry changes the version. Read the log, and install a binary with a fixed migration."
             .to_owned()
     } else {
-        format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
+        format!(
+            "Read the log, and start or remove any missing member. If all nodes have panicked and \
+             stay halted, run `hovercraft cluster skip {index}`."
+        )
     }
 }
 

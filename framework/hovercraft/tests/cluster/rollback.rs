@@ -380,6 +380,34 @@ impl Book {
         self.next
     }
 
+    /// Each line compiles without marks, and must with them.
+    pub fn use_ordinary_rust(&mut self, ids: Vec<u32>) {
+        for id in &ids {
+            #[expect(clippy::needless_borrow, reason = "users write this")]
+            self.orders.remove(&id);
+            self.orders.remove(id);
+        }
+        let size = self.orders.get(&1).unwrap_or(&0);
+        self.orders.insert(u32::from(true), *size + self.next);
+        self.orders.entry(Default::default()).or_insert(self.next);
+        let first = self.first_order();
+        self.next = *first;
+        (self.next, self.cache.0) = (self.cache.0, self.next);
+        self.next += if let Some(size) = self.orders.get_mut(&2) {
+            *size
+        } else {
+            0
+        };
+        let mut ids = ids;
+        for id in &mut ids {
+            self.orders.get_mut(id);
+        }
+    }
+
+    fn first_order(&mut self) -> &mut u32 {
+        self.orders.entry(0).or_default()
+    }
+
     pub fn set_lucky(&mut self, number: u8) {
         self.lucky = Lucky(number);
     }

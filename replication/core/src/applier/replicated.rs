@@ -1,6 +1,7 @@
 use std::io::Read;
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::wire::{Sack, Session, SessionTerms};
@@ -28,12 +29,17 @@ use crate::restore::RestoreError;
 use crate::service::time_use::Observer;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions,
-    QueryContext, Reply, SavedTimer, Seed, SessionEnd, Timeline, Timers, UnixTime,
+    QueryContext, Reply, Seed, SessionEnd, Timeline, Timers, UnixTime,
 };
 use crate::session::{Admission, Compatibility, Sender, SessionTable};
 use crate::table::{ByteTable, Summary};
 
 const PROBES_PER_BATCH_MAX: usize = 256;
+
+/// A callback that always fails leaves one retry per session, and each try costs a verdict. So after
+/// a failed try, all others wait this long. The pause is stored under an id that no client has.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_ID: u64 = 0;
 
 /// The session callbacks, by their number in `retries`. `None` stands for a new session.
 const SESSION_CALLBACKS: [Option<SessionEnd>; 4] = [
@@ -239,8 +245,8 @@ impl Replicated {
     }
 
     fn next_timer(&self) -> Instant {
-        let next = |timers: &Timers| timers.next().unwrap_or(Instant::FAR_FUTURE);
-        next(&self.effects.timers).min(next(&self.retries))
+        let or_never = |due: Option<Instant>| due.unwrap_or(Instant::FAR_FUTURE);
+        or_never(self.effects.timers.next()).min(or_never(self.next_retry()))
     }
 
     #[inline]
@@ -290,7 +296,7 @@ impl Replicated {
         _ = catch(|| self.service.omit(body, context));
     }
 
-    pub(super) fn record_busy_time(&mut self, duration: std::time::Duration) {
+    pub(super) fn record_busy_time(&mut self, duration: Duration) {
         self.service.record_busy_time(duration);
     }
 
@@ -392,10 +398,6 @@ impl Replicated {
             if self.containment.defers_callbacks(true) {
                 break;
             }
-            if let Some(retry) = self.retries.first_due(now) {
-                self.retry_session_callback(entry_context, retry, counters)?;
-                continue;
-            }
 
             // It may take a timer's own read to show that the tables are cold. Asking before every
             // timer would slow down cheap ones.
@@ -406,6 +408,9 @@ impl Replicated {
             }
 
             let Some(timer) = self.effects.timers.first_due(now) else {
+                if self.retry_session_callback(entry_context, counters)? {
+                    continue;
+                }
                 return Ok(false);
             };
             let id = timer.id();
@@ -536,22 +541,34 @@ impl Replicated {
         Ok(fate)
     }
 
-    #[cold]
+    /// Runs a session callback that is due for another try, and returns whether there was one.
     fn retry_session_callback(
         &mut self,
         entry_context: EntryContext,
-        retry: SavedTimer,
         counters: &mut ApplierCounters,
-    ) -> Result<(), Panic> {
+    ) -> Result<bool, Panic> {
+        let now = entry_context.time;
+        if self.next_retry().is_none_or(|due| due > now) {
+            return Ok(false);
+        }
+        self.retries.cancel(RETRY_PAUSE_ID);
+        let Some(retry) = self.retries.first_due(now) else {
+            return Ok(false);
+        };
+
         let end = SESSION_CALLBACKS[retry.mask() as usize % SESSION_CALLBACKS.len()];
         self.retries.cancel(retry.id());
-        if self.run_session_callback(entry_context, (retry.id(), end), true, counters)?
-            == Fate::Fail
-        {
+        let fate = self.run_session_callback(entry_context, (retry.id(), end), true, counters)?;
+        if fate == Fate::Fail {
             // The delay grows with the time since the first failure.
-            self.retries.postpone(retry, entry_context.time);
+            self.retries.postpone(retry, now);
+            _ = self.retries.set(RETRY_PAUSE_ID, now + RETRY_PAUSE);
         }
-        Ok(())
+        Ok(true)
+    }
+
+    fn next_retry(&self) -> Option<Instant> {
+        self.retries.get(RETRY_PAUSE_ID).or(self.retries.next())
     }
 
     /// After an upgrade, announces the sessions that have become compatible for the first time.

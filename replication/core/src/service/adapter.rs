@@ -49,6 +49,9 @@ pub struct Typed<S> {
     rollback: Option<Box<Rollback>>,
 }
 
+/// What a migration carries over besides the state, whose tables report to that [`Rollback`].
+pub(super) type Companions = (IdempotencyKeys, Option<Box<Rollback>>);
+
 /// How the active version relates to the one this binary implements.
 #[derive(Debug, Default)]
 enum ActiveVersion {
@@ -93,8 +96,8 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    pub(super) fn into_parts(self) -> (S, IdempotencyKeys) {
-        (self.service, self.idempotency_keys)
+    pub(super) fn into_parts(self) -> (S, Companions) {
+        (self.service, (self.idempotency_keys, self.rollback))
     }
 
     #[inline]
@@ -189,7 +192,8 @@ impl<S: Service> Typed<S> {
         let earlier_events = context.effects().messages.len();
         previous.upgrade(versions.own(), context)?;
         let _layouts = self.active_version.enter_layouts();
-        (self.service, self.idempotency_keys) = migration.run(previous, context);
+        (self.service, (self.idempotency_keys, self.rollback)) = migration.run(previous, context);
+        self.restart_rollback();
 
         // Cached replies are only usable if the new types can still decode them and their requests.
         let old = versions

@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::audit::{self, Mistake};
 use super::codec::{Message, encode_event};
 use super::random::Random;
-use super::rollback::{Attempt, Call, Image, Outcome, Plan, Progress, Stop, Unrestored};
+use super::rollback::{
+    Attempt, Call, Image, Outcome, Plan, Progress, Stop, Unrestored, identity_of,
+};
 use super::time_use::Observer;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
@@ -505,6 +507,7 @@ struct Scratch {
     /// needs `&self`, hence the lock.
     timer_log: Mutex<Vec<SavedTimer>>,
     attempt: Attempt,
+    is_in_transaction: bool,
     has_rebuilt: bool,
 }
 
@@ -536,6 +539,7 @@ impl<'a, E> Context<'a, E> {
         effects.ids_generated = 0;
         effects.generators_created = 0;
         effects.scratch.timer_log().clear();
+        effects.scratch.is_in_transaction = false;
         Self {
             query_context: at,
             effects,
@@ -654,11 +658,12 @@ impl<'a, E> Context<'a, E> {
         // Without `Deserialize`, we can't put anything back here.
         if result.is_err()
             && !matches!(self.effects.scratch.attempt.outcome, Outcome::NeedsImages)
-            && let Ok(state) = Image::of(state)
+            && let Ok(image) = Image::of(state)
         {
             self.effects.scratch.attempt.outcome = Outcome::Unrestored(Box::new(Unrestored {
                 transaction,
-                state,
+                identity: identity_of(state),
+                state: image,
                 progress: self.progress(),
             }));
         }
@@ -684,7 +689,13 @@ impl<'a, E> Context<'a, E> {
             Some(Ok(old)) => *state = old,
             Some(Err(why)) => panic!("a failed transaction cannot be rolled back: {why}"),
             None if self.format() == Format::FIRST => {}
-            None => self.effects.scratch.attempt.outcome = Outcome::NeedsImages,
+            None => {
+                self.effects.scratch.attempt.outcome = Outcome::NeedsImages;
+                // The rest of the call would see the wrong fields, and is repeated anyway.
+                if cfg!(panic = "unwind") {
+                    resume_unwind(Box::new(Stop));
+                }
+            }
         }
         result
     }
@@ -739,7 +750,9 @@ impl<'a, E> Context<'a, E> {
     ) -> Result<T, Error> {
         let undo_log = UndoLog::begin();
         let start = self.progress();
+        let is_nested = std::mem::replace(&mut self.effects.scratch.is_in_transaction, true);
         let result = write(state, self);
+        self.effects.scratch.is_in_transaction = is_nested;
         if result.is_err() {
             undo_log.undo();
             self.undo_effects(start);
@@ -771,6 +784,7 @@ impl<'a, E> Context<'a, E> {
     pub(super) fn repeat_call(&mut self, start: Progress) {
         self.effects.ids_generated = 0;
         self.effects.generators_created = 0;
+        self.effects.scratch.is_in_transaction = false;
         self.effects.scratch.timer_log().truncate(start.timers);
     }
 
@@ -791,6 +805,10 @@ impl<'a, E> Context<'a, E> {
     pub(super) fn timer_log(&mut self, start: Progress) -> (&QueryContext, &[SavedTimer]) {
         let log = &self.effects.scratch.timer_log()[start.timers..];
         (&self.query_context, log)
+    }
+
+    pub(crate) fn is_in_transaction(&self) -> bool {
+        self.effects.scratch.is_in_transaction
     }
 
     pub(super) fn count_rebuild(&mut self) {

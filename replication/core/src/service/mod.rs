@@ -77,7 +77,6 @@ pub use reply::Reply;
 pub use rollback::marks;
 pub use schema::Schema;
 pub use timeline::Timeline;
-pub(crate) use timers::SavedTimer;
 pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
 pub use version::{

@@ -822,7 +822,11 @@ impl ChangePlanner<'_> {
     }
 
     fn check_safe_to_skip(&self, index: LogIndex) -> Result<(), CommandError> {
-        if index > 0 && self.raft().log().settings_at(index).version_since == index {
+        // A session callback may also fail in such an entry.
+        let halt = self.execution.halt().filter(|halt| halt.index == index);
+        let is_callback = halt.is_some_and(|halt| halt.failure.is_some());
+        if index > 0 && self.raft().log().settings_at(index).version_since == index && !is_callback
+        {
             let why = "it changes the version of the service; restart the nodes one by one with a \
                                fixed build";
             return Err(cannot_skip(index, why));

@@ -1046,9 +1046,10 @@ fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     // Until we've dispatched the decision to skip an entry, we may have executed that entry.
     // Other settings don't count: their commit may need a follower that waits for this snapshot.
     let skipped = &log.settings().skipped;
-    let knows_skips = skipped.is_empty()
-        || *skipped == log.settings_at(index).skipped
-        || execution.has_obeyed_verdicts(log);
+    let knows_skips = !execution.may_lack_verdicts(log)
+        && (skipped.is_empty()
+            || *skipped == log.settings_at(index).skipped
+            || execution.has_obeyed_verdicts(log));
     // The metadata needs the entries around the index, which may not be in memory during a replay.
     let is_in_memory = index + 1 >= log.first();
 

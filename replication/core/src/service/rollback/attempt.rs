@@ -53,8 +53,14 @@ pub(in crate::service) enum Outcome {
 #[derive(Debug)]
 pub(in crate::service) struct Unrestored {
     pub(in crate::service) transaction: u32,
+    pub(in crate::service) identity: (usize, &'static str),
     pub(in crate::service) state: Image,
     pub(in crate::service) progress: Progress,
+}
+
+/// Tells the service from its fields, one of which may have the same address.
+pub(in crate::service) fn identity_of<S: ?Sized>(state: &S) -> (usize, &'static str) {
+    (std::ptr::from_ref(state).addr(), std::any::type_name::<S>())
 }
 
 /// How many changes a call has made, apart from those to plain fields.
@@ -65,5 +71,5 @@ pub(in crate::service) struct Progress {
     pub(in crate::service) events: usize,
 }
 
-/// Unwinds a call that has reached [`Plan::stops_at`].
+/// Unwinds a call that has reached [`Plan::stops_at`], or [needs images](Outcome::NeedsImages).
 pub(in crate::service) struct Stop;

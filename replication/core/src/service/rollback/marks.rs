@@ -133,7 +133,17 @@ impl<T: ?Sized> Field<T> {
     pub fn of<S>(_: fn(&S) -> &T) -> Self {
         Self(PhantomData)
     }
+
+    /// Adds the type of a key, so that one we can't use also falls back on [`Unknown`].
+    #[inline(always)]
+    pub fn with_key<K: ?Sized>(self, _: &K) -> Keyed<T, K> {
+        Keyed(PhantomData, PhantomData)
+    }
 }
+
+/// A field of type `T`, one of whose methods is called with a `K`.
+#[derive(Debug)]
+pub struct Keyed<T: ?Sized, K: ?Sized>(PhantomData<T>, PhantomData<K>);
 
 /// The marks for a type about which we know nothing.
 pub trait Unknown<T: ?Sized>: Sized {
@@ -162,6 +172,8 @@ pub trait Unknown<T: ?Sized>: Sized {
         touch();
     }
 }
+
+impl<T: ?Sized, K: ?Sized> Unknown<T> for Keyed<T, K> {}
 
 impl<T: ?Sized> Unknown<T> for Field<T> {}
 
@@ -195,7 +207,7 @@ impl<T: Copy + 'static> Field<T> {
     }
 }
 
-impl<K: Ord + Clone + 'static, V: Message> Field<BTreeMap<K, V>> {
+impl<K: Ord + Clone + 'static, V: Message> Keyed<BTreeMap<K, V>, K> {
     /// See [`Unknown::change_owned`].
     #[inline(always)]
     pub fn change_owned<S: Any>(
@@ -206,49 +218,52 @@ impl<K: Ord + Clone + 'static, V: Message> Field<BTreeMap<K, V>> {
     ) {
         if saves_or_touches() {
             match map.get_key_value(key) {
-                Some((key, value)) => Self::save_entry(map, key, Some(value), find),
-                None => Self::save_entry(map, key, None, find),
+                Some((key, value)) => save_entry(map, key, Some(value), find),
+                None => save_entry(map, key, None, find),
             }
         }
     }
+}
 
+impl<K, V: Message, Q: Deref<Target: Ord>> Keyed<BTreeMap<K, V>, Q>
+where
+    K: Borrow<Q::Target> + Ord + Clone + 'static,
+{
     /// See [`Unknown::change_borrowed`].
     #[inline(always)]
-    pub fn change_borrowed<S: Any, Q: Deref<Target: Ord>>(
+    pub fn change_borrowed<S: Any>(
         self,
         map: &BTreeMap<K, V>,
         key: &Q,
         find: fn(&mut S) -> &mut BTreeMap<K, V>,
-    ) where
-        K: Borrow<Q::Target>,
-    {
+    ) {
         if saves_or_touches()
             && let Some((key, value)) = map.get_key_value(&**key)
         {
-            Self::save_entry(map, key, Some(value), find);
+            save_entry(map, key, Some(value), find);
         }
     }
+}
 
-    #[inline(never)]
-    fn save_entry<S: Any>(
-        map: &BTreeMap<K, V>,
-        key: &K,
-        value: Option<&V>,
-        find: fn(&mut S) -> &mut BTreeMap<K, V>,
-    ) {
-        let Ok(old) = value.map(Image::of).transpose() else {
-            return touch();
-        };
-        let key = key.clone();
-        save(map, find, old.as_ref().map_or(0, Image::cost), move |map| {
-            match old.map(|old| old.decode()) {
-                Some(Ok(value)) => _ = map.insert(key, value),
-                Some(Err(_)) => return false,
-                None => _ = map.remove(&key),
-            }
-            true
-        });
-    }
+#[inline(never)]
+fn save_entry<S: Any, K: Ord + Clone + 'static, V: Message>(
+    map: &BTreeMap<K, V>,
+    key: &K,
+    value: Option<&V>,
+    find: fn(&mut S) -> &mut BTreeMap<K, V>,
+) {
+    let Ok(old) = value.map(Image::of).transpose() else {
+        return touch();
+    };
+    let key = key.clone();
+    save(map, find, old.as_ref().map_or(0, Image::cost), move |map| {
+        match old.map(|old| old.decode()) {
+            Some(Ok(value)) => _ = map.insert(key, value),
+            Some(Err(_)) => return false,
+            None => _ = map.remove(&key),
+        }
+        true
+    });
 }
 
 macro_rules! known {

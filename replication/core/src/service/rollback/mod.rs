@@ -21,7 +21,7 @@ use super::table::{RowChanges, UndoLog};
 use super::version::has_cells;
 use super::{Context, Service};
 use crate::panics::catch;
-pub(super) use attempt::{Attempt, Outcome, Plan, Progress, Stop, Unrestored};
+pub(super) use attempt::{Attempt, Outcome, Plan, Progress, Stop, Unrestored, identity_of};
 pub(super) use image::Image;
 pub(super) use journal::Call;
 use journal::Journal;
@@ -183,6 +183,7 @@ impl Rollback {
                 Ok(Outcome::Unrestored(last))
                     if cfg!(panic = "unwind")
                         && plan.stops_at == 0
+                        && last.identity == identity_of(service)
                         && last.progress == context.progress()
                         && Image::of(service).is_ok_and(|now| now == last.state) =>
                 {
@@ -311,9 +312,8 @@ impl Rollback {
 
 fn conclude(result: Result<(), Panic>, outcome: Outcome) -> Result<Outcome, Panic> {
     match (result, outcome) {
-        (Err(panic), _) if panic.is::<Stop>() => Ok(Outcome::Done),
-        // The call went on with fields that should have been restored, so its panic proves nothing.
         (_, Outcome::NeedsImages) => Ok(Outcome::NeedsImages),
+        (Err(panic), _) if panic.is::<Stop>() => Ok(Outcome::Done),
         (result, outcome) => result.map(|()| outcome),
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::key_codec::{decode_key, encode_key};
 use super::layout::decode_row;
 use super::typed::range_selector;
-use super::{ByteTable, Pairs, Range, StartsWith, Table, undo};
+use super::{ByteTable, Pairs, Range, StartsWith, Table};
 use crate::mixing::mix;
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 
@@ -53,18 +53,18 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     /// and once the migration is complete, so any write may call it too. All tables share the
     /// timer, so they migrate one at a time.
     pub fn migrate<E>(&mut self, context: &mut Context<'_, E>) {
-        if self.is_complete() || context.effects().timers.get(MIGRATION_TIMER).is_some() {
+        if self.is_complete() || context.is_timer_pending(MIGRATION_TIMER) {
             return;
         }
 
-        self.convert_batch();
+        self.convert_batch(context.is_in_transaction());
         if !self.is_complete() {
             // If we're out of timers, the next one to fire calls us again.
             _ = context.set_any_timer(MIGRATION_TIMER, context.now() + STEP_PAUSE);
         }
     }
 
-    fn convert_batch(&mut self) {
+    fn convert_batch(&mut self, is_in_transaction: bool) {
         let start = self.last.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let mut unconverted = self
             .old
@@ -83,9 +83,9 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         for (key, row) in batch {
             self.old.delete_encoded(&key);
             self.new.store(&decode_key::<K>(&key), &New::from(row));
-            // Inside a transaction, leave `last` alone: a rollback would restore the row but not
+            // Inside a transaction, leave `last` alone: a rollback may restore the row but not
             // this field, and the row would be skipped.
-            if !guard!("migration-step-in-transaction", undo::is_recording()) {
+            if !guard!("migration-step-in-transaction", is_in_transaction) {
                 self.last = Some(key);
             }
         }

@@ -1,6 +1,6 @@
 use std::fmt;
 
-use crate::service::idempotency::IdempotencyKeys;
+use crate::service::adapter::Companions;
 use crate::service::{
     Class, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext, Service,
     StateMachine, Typed,
@@ -19,7 +19,7 @@ pub struct Migration<S> {
     migrate: Migrate<S>,
 }
 
-type Migrate<S> = Box<dyn Fn(Box<dyn Machine>, &QueryContext) -> (S, IdempotencyKeys)>;
+type Migrate<S> = Box<dyn Fn(Box<dyn Machine>, &QueryContext) -> (S, Companions)>;
 
 impl<S: Service> Migration<S> {
     /// Creates a migration from the service `P`, whose `VERSION` must be lower than that of `S`.
@@ -45,8 +45,8 @@ impl<S: Service> Migration<S> {
             allow_over_quota: Typed::<P>::allow_over_quota_in,
             initial: Box::new(move || initial().into_state_machine().into()),
             migrate: Box::new(move |machine, context| {
-                let (previous, keys) = machine.into_inner::<Typed<P>>().into_parts();
-                (migrate(previous, context), keys)
+                let (previous, companions) = machine.into_inner::<Typed<P>>().into_parts();
+                (migrate(previous, context), companions)
             }),
         }
     }
@@ -71,7 +71,7 @@ impl<S: Service> Migration<S> {
         &self,
         previous: Box<dyn Machine>,
         context: &QueryContext,
-    ) -> (S, IdempotencyKeys) {
+    ) -> (S, Companions) {
         (self.migrate)(previous, context)
     }
 }

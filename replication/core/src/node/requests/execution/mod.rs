@@ -237,6 +237,14 @@ impl Execution {
             && dispatched.all(|(index, skip)| self.halts.has_obeyed(*index, *skip, log))
     }
 
+    /// Whether our build may have executed a call whose verdict we have yet to receive. Later
+    /// entries come with their verdicts, and a node that catches up needs its checkpoints.
+    pub(crate) fn may_lack_verdicts(&self, log: &Log) -> bool {
+        let window = self.config.limits.window_entries_max as u64;
+        !log.settings().names_build(self.config.build)
+            && self.dispatched <= self.stored_at_start + window
+    }
+
     /// Describes our execution to the leader.
     pub(crate) fn report(&self, raft: &Consensus) -> ExecutionReport {
         let unresolved = self

@@ -157,7 +157,8 @@ impl Leader {
 
     /// See [`Verdicts::decide`].
     pub(crate) fn verdict(&self, now: Instant, raft: &Consensus) -> Option<(LogIndex, Skip)> {
-        self.verdicts.decide(now, self.followers(), raft)
+        let window = self.config.limits.window_entries_max as u64;
+        self.verdicts.decide(now, window, self.followers(), raft)
     }
 
     pub(crate) fn has_quorum(&self, now: Instant, raft: &Consensus) -> bool {

@@ -97,10 +97,12 @@ impl Verdicts {
         received.map_or(Execution::Running, |it| it.report.execution)
     }
 
-    /// Returns the calls to drop from the entry on which we have halted, once that is safe.
+    /// Returns the calls to drop from the entry on which we have halted, once that is safe. A
+    /// member may be `window` entries ahead of what it has reported.
     pub(super) fn decide(
         &self,
         now: Instant,
+        window: u64,
         followers: &Followers,
         raft: &Consensus,
     ) -> Option<(LogIndex, Skip)> {
@@ -117,6 +119,10 @@ impl Verdicts {
         let mut covered_builds = Vec::new();
         let mut accounted_for = Vec::new();
         let (mut has_silent, mut has_lagging) = (false, false);
+        // An operator may have removed a member that we were waiting for.
+        let mut former = log.membership_at(index).members.keys();
+        let mut is_presumed = earlier.contains(Skip::PRESUMED)
+            || former.any(|member| !membership.members.contains_key(member));
         for &member in membership.members.keys() {
             let follower = followers.get(member);
             let applied = follower.map_or(0, |it| it.reported().applied());
@@ -125,18 +131,23 @@ impl Verdicts {
                     failures.push(failed);
                 }
                 // It will only resume from the snapshot of a member that has obeyed the verdict.
-                Execution::Diverged => {}
+                Execution::Diverged => is_presumed |= applied >= index || member.node() == replier,
                 _ if applied >= index && !mutated!(MajorityDropsCall) => return None,
                 // It may have answered, or be about to.
                 _ if member.node() == replier && !mutated!(MajorityDropsCall) => return None,
                 _ => {
                     let heard = follower.and_then(|it| it.heard());
+                    let is_behind = |by: u64| {
+                        heard.is_some() && applied + by < index && now.since(since) >= SILENCE
+                    };
                     if now.since(heard.unwrap_or(self.elected_at)) >= SILENCE {
                         has_silent = true;
-                    } else if heard.is_some() && applied + 1 < index && now.since(since) >= SILENCE
-                    {
+                    } else if is_behind(window) {
                         // It hasn't begun the entry, and stops before it when it sees the verdict.
                         has_lagging = true;
+                    } else if is_behind(1) {
+                        // Something else holds it up, but its applier may already have the entry.
+                        has_silent = true;
                     } else if !mutated!(MajorityDropsCall) {
                         return None;
                     }
@@ -176,11 +187,7 @@ impl Verdicts {
             return None;
         }
 
-        // An operator may have removed a member that we were waiting for.
-        let mut former = log.membership_at(index).members.keys();
-        let has_lost_member = former.any(|member| !membership.members.contains_key(member));
-        let is_presumed = has_silent || has_lost_member || earlier.contains(Skip::PRESUMED);
-        let flags = if is_presumed {
+        let flags = if is_presumed || has_silent {
             Skip::PRESUMED
         } else {
             Skip::default()
