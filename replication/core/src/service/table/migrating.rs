@@ -105,7 +105,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     /// use in a later version's migration.
     pub fn into_table(mut self) -> Table<K, New> {
         while !self.is_complete() {
-            self.convert_batch();
+            self.convert_batch(false);
         }
         self.new
     }
