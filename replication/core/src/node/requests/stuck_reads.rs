@@ -15,6 +15,8 @@ use crate::node::context::Context;
 
 /// The peers must know before the client hedges, which it does after a second.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
+/// The same for a method in which a peer is stuck already, so that a quick retry finds no free node.
+const STUCK_TOO_AFTER: Duration = Duration::from_millis(20);
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How long a peer's message counts, which allows for a few lost ones.
 const VALID_FOR: Duration = Duration::from_millis(500);
@@ -28,7 +30,7 @@ const QUARANTINE: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct StuckReads {
     me: MemberId,
-    next_look: Instant,
+    next_message: Instant,
     /// When each read that is in the way of writes was first seen.
     seen_at: BTreeMap<ReadName, Instant>,
     /// What this node last said, or would have said.
@@ -60,7 +62,7 @@ impl StuckReads {
     pub(crate) fn new(me: MemberId) -> Self {
         Self {
             me,
-            next_look: Instant::ZERO,
+            next_message: Instant::ZERO,
             seen_at: BTreeMap::new(),
             own: Occupation::default(),
             peers: BTreeMap::new(),
@@ -74,7 +76,7 @@ impl StuckReads {
     pub(crate) fn record(&mut self, now: Instant, from: MemberId, occupation: Occupation) {
         // The other free members refuse the method until they hear from us, so answer at once.
         if occupation.needs_answers() && !self.is_any_peer_stuck() {
-            self.next_look = now;
+            self.next_message = now;
         }
         self.peers.insert(from, (now, occupation));
     }
@@ -93,13 +95,17 @@ impl StuckReads {
         self.restart_request
             .take_if(|(_, last)| now.since(*last) >= REQUEST_VALID_FOR);
 
-        if now >= self.next_look {
-            self.next_look = now + INTERVAL;
+        let is_due = now >= self.next_message;
+        if is_due || self.is_any_peer_stuck() {
             let own = self.look(now, running, service);
-            // One more message ends the refusals without a delay.
-            let was_stuck = std::mem::replace(&mut self.own, own).needs_answers();
-            let has_news = was_stuck || self.own.needs_answers() || self.is_any_peer_stuck();
-            if has_news && can_send(cx.raft) {
+            let earlier = std::mem::replace(&mut self.own, own);
+            // One more message after the read ends the refusals without a delay.
+            let is_of_interest =
+                earlier.needs_answers() || self.own.needs_answers() || self.is_any_peer_stuck();
+            if is_due {
+                self.next_message = now + INTERVAL;
+            }
+            if is_of_interest && (is_due || earlier != self.own) && can_send(cx.raft) {
                 let message = Message::Occupation(self.own.clone());
                 for peer in cx.raft.membership().members.keys() {
                     if *peer != self.me {
@@ -140,7 +146,13 @@ impl StuckReads {
                 since = since.max(service.progress_at);
             }
             self.seen_at.insert(name, since);
-            if now.since(since) >= STUCK_AFTER && !methods.contains(&method.0) {
+            let is_suspect = (self.peers.values()).any(|(_, it)| it.methods.contains(&method.0));
+            let patience = if is_suspect {
+                STUCK_TOO_AFTER
+            } else {
+                STUCK_AFTER
+            };
+            if now.since(since) >= patience && !methods.contains(&method.0) {
                 methods.push(method.0);
             }
         }
@@ -192,4 +204,48 @@ impl StuckReads {
 /// Members of release 0.1 don't know the message.
 fn can_send(raft: &Consensus) -> bool {
     raft.term() > 0 && raft.log().settings().service.format() >= Format::SECOND
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::{Parts, at};
+
+    const SERVING: ServiceProgress = ServiceProgress {
+        is_healthy: true,
+        stalled_for: Duration::ZERO,
+        progress_at: Instant::ZERO,
+    };
+
+    #[test]
+    fn a_method_is_refused_only_while_a_peer_is_stuck_in_it_and_no_other_is_free() {
+        let mut parts = Parts::following(|_| {});
+        let raft = parts.replica.raft();
+        let [me, stuck, other] = Vec::from_iter(raft.membership().voters())[..] else {
+            panic!("the fixture has three voters");
+        };
+        let (mut reads, running) = (StuckReads::new(me), RunningReads::default());
+        let [report, get] = ["report", "get"].map(MethodTag::of);
+        let mut refuses = |millis, from, is_free, methods: &[u64]| {
+            let occupation = Occupation {
+                is_free,
+                wants_restart: false,
+                methods: methods.to_vec(),
+            };
+            reads.record(at(millis), from, occupation);
+            let cx = &mut Context::new(at(millis), raft, &mut parts.out);
+            reads.advance(&running, SERVING, cx);
+            assert!(!running.refuses(get));
+            running.refuses(report)
+        };
+
+        assert!(refuses(0, stuck, false, &[report.0]));
+        assert!(!refuses(1, other, true, &[]));
+        assert!(
+            refuses(600, stuck, false, &[report.0]),
+            "the other is silent"
+        );
+        assert!(refuses(700, other, false, &[]), "the other is stalled");
+        assert!(!refuses(1200, other, false, &[]), "the stuck one is gone");
+    }
 }

@@ -169,7 +169,7 @@ fn endless_reads_never_take_the_last_free_node() {
             }
             for value in 0..4 {
                 s.client(1).begin(Get(1));
-                s.run_for(1500 * MS);
+                s.run_for(1200 * MS);
                 s.client(0).value_within(3 * SECOND, Set(2, value));
             }
             let refuses = |id: u16| {
