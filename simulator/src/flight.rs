@@ -14,7 +14,7 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 ///
 /// A datagram with a flipped bit is `garbage`, whatever it looks like. `protector` covers the
 /// encryption layer's challenges and proofs, and the packets it retransmits after a proof.
-pub const KINDS: [(&str, &[u8]); 41] = [
+pub const KINDS: [(&str, &[u8]); 42] = [
     ("request", &[]),
     ("response", &[]),
     ("event", &[]),
@@ -53,6 +53,7 @@ pub const KINDS: [(&str, &[u8]); 41] = [
     ("probe", &[30, 31]),
     ("deaf", &[40]),
     ("slow_service", &[41]),
+    ("occupation", &[43]),
     ("protector", &[]),
     ("fragment", &[]),
     ("garbage", &[]),
