@@ -83,6 +83,7 @@ use hovercraft_admin::start::Startup;
 use hovercraft_core::applier::{Applier, Committed, Effect, Part};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::log::{Log, LogRecord};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::{SnapshotMeta, StopReason};
@@ -523,7 +524,7 @@ impl Checkers {
             .at_most_once
             .check_applied(id, operation_id, entry, effect)
         {
-            // A node with another build may execute an entry that the others skip, and then stops.
+            // A node with another build may execute an entry that the others skip, or the reverse.
             Err(Violation::EffectsDiffer { found, known, .. })
                 if [found, known].contains(&Effect::Skipped)
                     && self.same_state.exempt.contains(&id) => {}
@@ -552,13 +553,24 @@ impl Checkers {
             limits.cache_bytes_max,
         )?;
 
-        if index.is_multiple_of(self_check::CHECK_INTERVAL) {
+        if index.is_multiple_of(self_check::CHECK_INTERVAL) && !applier.has_failed_calls() {
             self_check::check_applier(id, applier)?;
         }
-        if part.is_last {
+        if part.is_last && !applier.has_failed_calls() {
             self.check_hash(id, index, applier)?;
         }
         Ok(())
+    }
+
+    /// Checks the state after an entry with failed calls, once their replies are recorded.
+    pub(crate) fn check_settled(
+        &mut self,
+        node: &Node,
+        last: &Committed,
+        applier: &mut Applier,
+    ) -> Result {
+        self.record_state(node, last, applier);
+        self.check_hash(node.me().node(), last.index, applier)
     }
 
     /// Checks that an executed operation is committed and matches the log.
@@ -635,7 +647,10 @@ impl Checkers {
             version: applier.settings().service_version(),
         };
         let previous_activity = self.service_activity.insert(id, activity);
-        if previous_activity != Some(activity) {
+        // No counter shows that a tick has retried a session callback.
+        let may_retry = entry.kind == EntryKind::Tick
+            && TickEntry::parse(&operation.body).is_some_and(|tick| tick.timers_max > 0);
+        if previous_activity != Some(activity) || may_retry {
             self.read_only.forget_hash(id);
         }
         self.read_only
@@ -672,11 +687,9 @@ impl Checkers {
         self.session_model.init_service(&applier.settings().service);
 
         // A skipped write counts as executed, because its session caches an error as the reply.
-        let settings = node.consensus().log().settings();
+        let skip = node.consensus().log().skip_at(index, LogIndex::MAX);
         let is_skipped = effect == Effect::Skipped
-            && settings
-                .skip_at(index)
-                .contains(Skip::operation(part.position));
+            && (skip.contains(Skip::operation(part.position)) || applier.is_undecided());
         let effect = if is_skipped { Effect::Wrote } else { effect };
 
         self.session_model
@@ -690,7 +703,7 @@ impl Checkers {
         operation: &Committed,
         applier: &mut Applier,
     ) {
-        if self.records_states && operation.part.is_last {
+        if self.records_states && operation.part.is_last && !applier.has_failed_calls() {
             let term = node.consensus().log().term_at(operation.index);
             let is_damaged = (self.probe.is_damaged)(applier);
             self.archived
@@ -725,8 +738,8 @@ impl Checkers {
             return Ok(());
         }
 
-        let settings = node.consensus().log().settings();
-        let skip = settings.skip_at(operation.index);
+        let log = node.consensus().log();
+        let skip = log.skip_at(operation.index, LogIndex::MAX);
         let apply_report = applier.apply_report();
         let execution = calls::Execution {
             operation,

@@ -12,10 +12,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, Committed, DirectRead, Effect, Work};
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::log::entry::RequestHead;
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::session::{Lookup, REPLY_OVERHEAD, Remembered};
-use hovercraft_core::{LogIndex, NodeId};
+use hovercraft_core::{LogIndex, NodeId, Skip};
 use r2p2::wire::{Header, MessageType, ReplyStatus, Session};
 use r2p2::{Address, invariant};
 
@@ -33,6 +34,8 @@ pub struct Replies {
     node: NodeId,
     expected: VecDeque<Owed>,
     address_override: Option<AddressOverride>,
+    /// The operations whose replies wait for the end of an entry with failed calls.
+    unsettled: Vec<(Committed, Effect)>,
 }
 
 /// The last entry whose reply address was overridden.
@@ -148,6 +151,7 @@ impl Replies {
             node,
             expected: VecDeque::new(),
             address_override: None,
+            unsettled: Vec::new(),
         }
     }
 
@@ -207,6 +211,40 @@ impl Replies {
         Ok(self.expected.remove(earlier))
     }
 
+    /// Records the replies that have waited for the end of an entry and for its `verdict`.
+    pub(crate) fn check_settled(&mut self, verdict: Skip, applier: &Applier) -> Result {
+        let is_presumed = verdict.contains(Skip::PRESUMED);
+        let status = if is_presumed {
+            ReplyStatus::ServiceError
+        } else {
+            ReplyStatus::Refused
+        };
+        for (operation, effect) in std::mem::take(&mut self.unsettled) {
+            let Committed { index, entry, .. } = operation;
+            if effect == Effect::Skipped {
+                let contents = Contents::from_status(Some(index), Some(status));
+                self.to_violation(check_cached(&entry.request, &contents, applier))?;
+            }
+            if entry.replier == self.node && !operation.replayed {
+                let contents = Contents::from_session_table(&entry.request, index, applier);
+                self.expect_reply(&entry.request, self.destination(&operation), contents);
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets an entry with failed calls, because the state is replaced before its end.
+    pub(crate) fn forget_unsettled(&mut self) {
+        self.unsettled.clear();
+    }
+
+    fn destination(&self, operation: &Committed) -> Address {
+        match self.address_override {
+            Some(overridden) if overridden.index == operation.index => overridden.address,
+            _ => operation.entry.request.client,
+        }
+    }
+
     pub(crate) fn expect(&mut self, reply: Option<Owed>) {
         self.expected.extend(reply);
     }
@@ -227,6 +265,12 @@ impl Replies {
             replayed,
             ..
         } = *operation;
+        let has_failed = effect == Effect::Skipped && applier.has_failed_calls();
+        if entry.kind == EntryKind::Request && (has_failed || applier.is_undecided()) {
+            self.unsettled.push((operation.clone(), effect));
+            return Ok(());
+        }
+
         let mut request = entry.request;
         let is_replier = entry.replier == self.node && !replayed;
         invariant!(
@@ -274,11 +318,7 @@ impl Replies {
         if !is_replier {
             return Ok(());
         }
-        let to = match self.address_override {
-            Some(overridden) if overridden.index == index => overridden.address,
-            _ => request.client,
-        };
-        self.expect_reply(&request, to, contents);
+        self.expect_reply(&request, self.destination(operation), contents);
         if effect == Effect::Tick {
             self.expect_update_replies(index, body, applier);
         }

@@ -62,6 +62,7 @@ pub use hovercraft_simulated_disk::Loss;
 pub use node::backlog::NodeThread;
 pub use node::disk::{DiskMut, Unmounted};
 pub use node::exits::ExitDetectionConfig;
+pub use node::fatal_writes::FatalWrites;
 pub use node::handle::NodeMut;
 pub use node::host::{Host, HostSettings, Packets};
 pub use node::hosts::Nodes;

@@ -78,6 +78,11 @@ impl RestartPolicy {
                     "this data directory is superseded, so the node is asking to rejoin",
                 )
             }
+            RunError::Stopped(StopReason::CannotSkip { .. })
+                if self.durability != Durability::Memory =>
+            {
+                RestartDecision::Recover("restarting the node to replay its log without a call")
+            }
             RunError::Start(StartError::DataAppeared(_)) => RestartDecision::Recover(
                 "data appeared in the data directory; restarting the node to use it",
             ),

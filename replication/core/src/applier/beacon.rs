@@ -23,7 +23,8 @@ impl CallId {
         }
     }
 
-    pub(super) const fn operation(index: LogIndex, position: u8) -> Self {
+    /// The operation at `position` in the entry at `index`.
+    pub const fn operation(index: LogIndex, position: u8) -> Self {
         Self {
             index,
             call: 1 << 31 | position as u32,

@@ -273,14 +273,23 @@ impl Applier {
         };
         if !self.health.is_healthy() && !is_stateless(&work) {
             self.assert_usable();
-            // A client retransmits, but a local read has a caller that needs a result.
-            if let Work::LocalRead { id, .. } = work
-                && let Some(index) = self.halted()
-            {
-                let result = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
-                self.local_replies.push(LocalReply { id, result });
+            match (work, self.halt()) {
+                // A client retransmits, but a local read has a caller that needs a result.
+                (Work::LocalRead { id, .. }, Some(Halt { index, .. })) => {
+                    let result = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
+                    self.local_replies.push(LocalReply { id, result });
+                }
+                // A verdict takes less time than a retransmission.
+                (Work::Query(read), Some(halt)) if halt.failure.is_some() => {
+                    self.postpone(read);
+                }
+                _ => {}
             }
             return Ok(self.count_effect(Effect::Halted));
+        }
+        // In a paused bundle, a failed call has no reply yet, and later ones may rest on it.
+        if work.is_optional() && self.has_failed_calls() {
+            return Ok(self.count_effect(Effect::NoCachedReply));
         }
 
         Ok(match work {
@@ -541,14 +550,7 @@ impl Applier {
         if is_replier {
             self.reply_writer.set_timing(committed.timing());
         }
-        // A symmetric NAT shows each node a different port, and would drop our reply to the port
-        // that the leader saw. The session keeps the logged address, which is replicated state.
-        let logged_address = entry.request.client;
-        self.reply_writer
-            .set_redirect(nat_address.map(|nat_address| NatRedirect {
-                logged_address,
-                nat_address,
-            }));
+        self.redirect_replies(entry, nat_address);
 
         // Sessions expire before the entry takes effect, so that a request which comes too late is
         // refused by every replica.
@@ -779,11 +781,25 @@ impl Applier {
         }
 
         // The reads among them weren't executed, and their clients retransmit.
-        for Committed { entry, .. } in &unanswered {
+        for Committed { index, entry, .. } in &unanswered {
+            let nat_address = self.reply_writer.nat_address_for(*index);
+            self.redirect_replies(entry, nat_address);
             if self.resend_reply(&entry.request, send) != Effect::ReplyRetransmitted {
                 self.reply_writer.queue_feedback(&entry.request);
             }
         }
+        self.reply_writer.set_redirect(None);
+    }
+
+    /// A symmetric NAT shows each node a different port, and would drop our reply to the port that
+    /// the leader saw. The session keeps the logged address, which is replicated state.
+    #[inline(always)]
+    fn redirect_replies(&mut self, entry: &Entry, nat_address: Option<Address>) {
+        self.reply_writer
+            .set_redirect(nat_address.map(|nat_address| NatRedirect {
+                logged_address: entry.request.client,
+                nat_address,
+            }));
     }
 
     /// Handles a write that has panicked. Fails unless the entry can go on without it.
@@ -1926,6 +1942,17 @@ impl Applier {
     /// Where the service panicked, for [`Node::handle_halted`](crate::Node::handle_halted).
     pub fn halt(&self) -> Option<Halt> {
         self.health.halt()
+    }
+
+    /// Whether calls of the current entry have failed or were dropped. Their replies are recorded
+    /// and sent when the entry ends.
+    pub fn has_failed_calls(&self) -> bool {
+        self.replicated.containment().has_failures()
+    }
+
+    /// Whether one of those failures has no verdict yet, so that the state may not be shown.
+    pub fn is_undecided(&self) -> bool {
+        self.replicated.containment().is_undecided()
     }
 
     /// Index of the entry on which the service panicked, until it continues.

@@ -267,6 +267,12 @@ impl Log {
             .map(|((index, _), skip)| (*index, *skip))
     }
 
+    /// Whether an entry after `index` decides to skip something up to `index`.
+    pub fn has_later_decision(&self, index: LogIndex) -> bool {
+        let mut skips = self.skips.range(..=(index, LogIndex::MAX));
+        skips.any(|((_, decided_at), _)| *decided_at > index)
+    }
+
     /// The first entry from which on we know all skips.
     pub fn oldest_with_skips(&self) -> LogIndex {
         self.oldest().max(self.skips_unknown_up_to + 1)
@@ -612,7 +618,8 @@ impl Log {
         self.memberships.compact(index);
         self.settings.compact(index);
         while let Some(oldest) = self.skips.first_entry()
-            && oldest.key().0 <= index
+            && let (entry, decided_at) = *oldest.key()
+            && entry.max(decided_at) <= index
         {
             oldest.remove();
         }

@@ -76,6 +76,7 @@ impl ProcessCheckers {
             what,
             "append_ack"
                 | "installed"
+                | "execution_report"
                 | "heartbeat"
                 | "commit_notice"
                 | "read_round"

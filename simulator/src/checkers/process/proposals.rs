@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::log::tick_entry::TickEntry;
-use hovercraft_core::message::{Envelope, Message};
-use hovercraft_core::{Format, LogIndex, MemberId, Node, NodeConfig};
+use hovercraft_core::message::{Envelope, Execution, Message};
+use hovercraft_core::{Format, LogIndex, MemberId, Node, NodeConfig, Skip};
 use r2p2::Instant;
 
 use super::rule::require;
@@ -24,6 +24,8 @@ pub struct Proposals {
     supported: (u32, Format),
     elected_at: Instant,
     followers: BTreeMap<MemberId, Follower>,
+    /// What each follower last said about its execution in this term.
+    executions: BTreeMap<MemberId, Execution>,
     is_commanded: bool,
     /// The count of the last tick in this term that could fire timers.
     timers_max: u16,
@@ -47,6 +49,7 @@ impl Proposals {
             supported: (config.service.version(), config.service.own().format()),
             elected_at: Instant::ZERO,
             followers: BTreeMap::new(),
+            executions: BTreeMap::new(),
             is_commanded: false,
             timers_max: 0,
         }
@@ -56,6 +59,7 @@ impl Proposals {
     pub fn on_elected(&mut self, now: Instant) {
         self.elected_at = now;
         self.followers.clear();
+        self.executions.clear();
         self.timers_max = 0;
     }
 
@@ -66,6 +70,9 @@ impl Proposals {
 
     /// Records a follower's acknowledgement from the current term.
     pub fn on_accepted(&mut self, now: Instant, envelope: &Envelope, message: &Message) {
+        if let Message::ExecutionReport(report) = message {
+            self.executions.insert(envelope.from, report.execution);
+        }
         if !matches!(message, Message::AppendAck(_) | Message::Installed(_)) {
             return;
         }
@@ -230,6 +237,13 @@ impl Proposals {
             return Ok(());
         };
 
+        let verdict = after.skip_at(skipped);
+        if log.settings_at(skipped - 1).service.format() > Format::FIRST
+            && !verdict.contains(Skip::BY_OPERATOR)
+        {
+            return self.check_verdict(node, skipped, verdict);
+        }
+
         let applied_by = |id| {
             if id == node.me() {
                 Some(node.applied())
@@ -246,6 +260,33 @@ impl Proposals {
                     (docs/internals/protocol/divergence.md#panics)";
         require(is_unexecuted, node, rule, || {
             format!("skipped entry {skipped}; followers: {:?}", self.followers)
+        })
+    }
+
+    /// Checks a verdict on the entry at `index` against the followers' reports.
+    fn check_verdict(&self, node: &Node, index: LogIndex, verdict: Skip) -> Result {
+        let raft = node.consensus();
+        let replier = raft.log().get(index).map(|record| record.entry.replier);
+        let agrees = |id: MemberId| {
+            let applied = self.followers.get(&id).map(|follower| follower.applied);
+            match self.executions.get(&id) {
+                Some(Execution::Halted(failed)) if failed.index == index => true,
+                Some(Execution::Diverged) => true,
+                _ if Some(id.node()) == replier || applied >= Some(index) => false,
+                _ => verdict.contains(Skip::PRESUMED) || applied.is_some_and(|it| it + 1 < index),
+            }
+        };
+        let mut members = raft.membership().members.keys();
+        let holds = node.applied() < index && members.all(|id| *id == node.me() || agrees(*id));
+
+        let rule = "a call may be dropped only if it has failed on its replier, and on all other \
+                    members that may have begun it unless the verdict admits a presumption \
+                    (docs/internals/protocol/panics.md#the-verdict)";
+        require(holds, node, rule, || {
+            format!(
+                "dropped {verdict:?} of entry {index}; followers: {:?}; reports: {:?}",
+                self.followers, self.executions
+            )
         })
     }
 }

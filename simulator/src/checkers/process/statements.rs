@@ -337,7 +337,10 @@ fn is_from_log(node: &Node, append: &Append) -> bool {
     let raft = node.consensus();
     let log = raft.log();
     let mut entries = append.entries.0.iter().zip(append.prev + 1..);
-    let is_decided = |&(index, parts)| raft.committed_settings().skip_at(index).contains(parts);
+    let is_decided = |&(index, parts)| {
+        let mut decisions = log.skips(index..=index, raft.commit());
+        index < log.oldest() || decisions.any(|(_, skip)| skip.contains(parts))
+    };
 
     append.last() <= log.last()
         && append.skips.iter().all(is_decided)

@@ -44,8 +44,9 @@ impl ServiceFaults {
                 .leader()
                 .and_then(|id| world.applier(id))
                 .and_then(Applier::halt)
+            && halt.failure.is_none()
         {
-            // The operator skips the entry on which the service panicked.
+            // Only format 1 needs an operator.
             // The leader refuses until every member has reported that it hasn't applied the entry.
             _ = world
                 .cluster_mut()

@@ -58,7 +58,10 @@ impl Subscriber for ErrorWatch {
     }
 
     fn event(&self, event: &Event<'_>) {
-        if self.expects_divergence && event.metadata().target().ends_with("::divergence") {
+        let target = event.metadata().target();
+        // The service's panics are either planned or reported with their call.
+        let is_panic = target.ends_with("::containment");
+        if is_panic || (self.expects_divergence && target.ends_with("::divergence")) {
             return;
         }
 

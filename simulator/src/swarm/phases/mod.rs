@@ -183,12 +183,13 @@ fn observed_world(
         config.client_keys = (0..config.clients).map(key).collect();
     }
 
-    // Half of the version upgrades also move to a new HovercRaft release.
+    // Half of the version upgrades also move to a new HovercRaft release, and half of the runs with
+    // panics stay with the previous one.
     let raises_version = plan
         .old
         .as_ref()
         .is_some_and(|old| old.version() < plan.new.version());
-    let changes_format = raises_version
+    let has_old_format = (raises_version || options.panics())
         && rand::RngExt::random(&mut crate::streams::stream(options.seed, "format", 0));
 
     let program = |age: Age| {
@@ -202,7 +203,7 @@ fn observed_world(
             build.classifier(),
             Observed::PROBE,
         );
-        if changes_format && age == Age::Old {
+        if has_old_format && (age == Age::Old || options.panics()) {
             program.of_previous_release()
         } else {
             program

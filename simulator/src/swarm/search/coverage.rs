@@ -227,6 +227,7 @@ pub const STATES: &[(&str, &str)] = &[
     ),
     ("diverged replicas repaired", "states_repaired"),
     ("services halted by a panic", "halts"),
+    ("writes that hung or killed a process", "writes_given_up"),
     (
         "ordering delayed: no replier or full window",
         "ordering_stalls",

@@ -31,7 +31,7 @@ pub(super) struct Driver<'a> {
 #[must_use]
 pub(super) enum Next {
     Nothing,
-    /// The node stopped on damaged data, which a new process can repair.
+    /// A new process can get past what has ended this one, such as damaged data.
     Restart,
 }
 
@@ -154,6 +154,12 @@ impl<'a> Driver<'a> {
 
         match drained.end {
             DrainEnd::Crashed => self.nodes.kill(id, self.cx),
+            DrainEnd::GaveUp(call) => {
+                self.cx.tally.count("writes_given_up");
+                self.nodes[id].give_up(call);
+                self.nodes.kill(id, self.cx);
+                return Next::Restart;
+            }
             DrainEnd::Stopped(reason) => return self.handle_stop(reason),
             DrainEnd::Idle(timeout) => {
                 let host = &mut self.nodes[id];
@@ -255,7 +261,11 @@ impl<'a> Driver<'a> {
             self.cx.tally.count("builds_refused");
         }
 
+        let must_replay = matches!(reason, StopReason::CannotSkip { .. });
         let next = if reason.is_damage() {
+            self.cx.tally.count("restarts_for_damage");
+            Next::Restart
+        } else if must_replay && self.cx.config.node.durable {
             Next::Restart
         } else {
             Next::Nothing

@@ -507,7 +507,6 @@ impl<'a> NodeMut<'a> {
 
     fn drive(&mut self) {
         if self.driver().drive() == Next::Restart {
-            self.cx.tally.count("restarts_for_damage");
             self.start();
         }
     }

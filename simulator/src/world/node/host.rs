@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_admin::start::{DataDirState, StartConfig, Startup, Write};
-use hovercraft_core::applier::{Applier, ApplierConfig, LocalReply, Work};
+use hovercraft_core::applier::{Applier, ApplierConfig, GivenUp, LocalReply, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
@@ -21,6 +21,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::backlog::{Backlog, NodeThread};
+use super::fatal_writes::{FatalWrites, Watchdog};
 use super::process::{DrainEnd, DrainedOutputs, Process, Shadows};
 use super::starter::{Launch, StartupProcess};
 use super::startup_files::StartupFiles;
@@ -95,6 +96,11 @@ pub struct Host {
     peer_addresses: Vec<Address>,
     epoch: u64,
     newest_local_read: Position,
+    /// That of the last process.
+    watchdog: Watchdog,
+    given_up: Vec<GivenUp>,
+    /// The id of the latest process's build, for which `given_up` holds.
+    build: u64,
 }
 
 /// Per-host settings, which survive restarts.
@@ -107,9 +113,11 @@ pub struct HostSettings {
     pub build: u64,
     /// Log index at which the operator accepts changed replies, read at the next start.
     pub accept_changed_replies: Option<LogIndex>,
-    /// Whether, from the next start, a service panic halts execution until an operator skips the
-    /// entry, instead of failing the run.
+    /// Whether, from the next start, a service panic halts execution until the cluster or an
+    /// operator has dealt with it, instead of failing the run.
     pub may_halt: bool,
+    /// The writes that hang or kill the process, from the next start. Needs `may_halt`.
+    pub fatal_writes: Option<FatalWrites>,
     /// Overrides the world's session limits at the next start.
     pub sessions: Option<SessionLimits>,
     /// Overrides [`NetworkConfig::processing`](crate::NetworkConfig::processing).
@@ -163,6 +171,9 @@ impl Host {
             peer_addresses: Vec::new(),
             epoch: 0,
             newest_local_read: Position::default(),
+            watchdog: Watchdog::default(),
+            given_up: Vec::new(),
+            build: 0,
         }
     }
 
@@ -193,6 +204,16 @@ impl Host {
     /// Index of the latest process's build.
     pub fn program(&self) -> usize {
         self.program
+    }
+
+    /// The calls that the current build no longer runs here.
+    pub fn given_up(&self) -> &[GivenUp] {
+        &self.given_up
+    }
+
+    /// Makes later processes of the current build treat `call` as failed, without running it.
+    pub fn give_up(&mut self, call: GivenUp) {
+        self.given_up.push(call);
     }
 
     /// Whether the node is paused.
@@ -459,9 +480,15 @@ impl Host {
 
     pub(crate) fn apply_startup_write(&mut self, write: Write, world: &WorldConfig) {
         if matches!(write, Write::SetAside(_)) {
-            self.volume.replace(world, self.process_count);
+            self.replace_volume(world);
         }
         self.startup_files.write(write);
+    }
+
+    fn replace_volume(&mut self, world: &WorldConfig) {
+        self.volume.replace(world, self.process_count);
+        self.watchdog = Watchdog::default();
+        self.given_up.clear();
     }
 
     /// A build that the cluster rejected at startup still counts as the latest one here.
@@ -486,7 +513,7 @@ impl Host {
             self.process.is_none(),
             "cannot replace the disk of n{id} while it is running"
         );
-        self.volume.replace(world, self.process_count);
+        self.replace_volume(world);
         self.startup_files = StartupFiles::default();
         self.has_lost_state = true;
         self.has_refused_disk = false;
@@ -549,6 +576,9 @@ impl Host {
             key_epochs,
             ..self.node_config(&identity, &settings, world, program)
         };
+        if std::mem::replace(&mut self.build, node_config.build) != node_config.build {
+            self.given_up.clear();
+        }
         let checkers = if world.checks {
             Some(ProcessCheckers::new(&node_config, &stored))
         } else {
@@ -581,7 +611,8 @@ impl Host {
             ..ApplierConfig::new(NodeId(self.id))
         };
         let shadows = Shadows {
-            twin: new_twin(stream_number, &applier_config, world, program),
+            twin: new_twin(stream_number, &applier_config, world, program)
+                .filter(|_| self.given_up.is_empty()),
             restored: new_restored(stream_number, &applier_config, world, program),
         };
         // The worker only runs slow reads, because the process never schedules other work.
@@ -591,7 +622,8 @@ impl Host {
                 workers: 1,
                 ..applier_config
             },
-        );
+        )
+        .with_given_up(self.given_up.clone());
         if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }
@@ -614,6 +646,7 @@ impl Host {
             self.settings.may_halt,
         );
         process.set_timer_delay(world.timer_delay);
+        process.watch_writes(self.settings.fatal_writes, &self.watchdog);
         if world.varied_drivers {
             process.randomize_driver(&mut stream(world.seed, "driver", stream_number));
         }
@@ -684,6 +717,7 @@ impl Host {
             }
             self.startup_files.update_stale_marker(process.node());
             self.newest_local_read = process.local_reads().newest();
+            self.watchdog = *process.watchdog();
         }
 
         if reason.is_some() {
@@ -856,6 +890,9 @@ impl Host {
         };
         if self.volume.has_crashed() {
             return DrainEnd::Crashed;
+        }
+        if let Some(call) = process.watchdog().give_up(now) {
+            return DrainEnd::GaveUp(call);
         }
 
         process.set_slow_read_time(self.settings.slow_read_time);

@@ -7,6 +7,7 @@ pub(super) mod backlog;
 pub(super) mod disk;
 mod driver;
 pub(super) mod exits;
+pub(super) mod fatal_writes;
 pub(super) mod handle;
 pub(super) mod host;
 pub(super) mod hosts;

@@ -4,7 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{
     Applier, ApplyPanic, ApplyReport, Committed, Completion, DirectRead, Effect, ExecutedReads,
-    LocalReply, RestoreError, SLICE, SlowRead, StateDigest, Step, Work,
+    GivenUp, LocalReply, RestoreError, SLICE, SlowRead, StateDigest, Step, Work,
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::{LocalRead, StopReason};
@@ -12,10 +12,11 @@ use hovercraft_core::snapshot::{
     SnapshotInfo, SnapshotRequest, SnapshotStoreEvent, SnapshotStoreWork,
 };
 use hovercraft_core::storage::{StorageError, Stored};
-use hovercraft_core::{Node, Output};
+use hovercraft_core::{LogIndex, Node, Output};
 use r2p2::{Address, Instant};
 use rand::RngExt;
 
+use super::fatal_writes::{FatalWrites, Watchdog};
 use super::service_thread::{Pace, ServiceThread, Stride};
 use crate::addresses::PEER_PORT;
 use crate::bundles;
@@ -37,6 +38,8 @@ struct Applied {
     result: Result<Completion, ApplyPanic>,
     /// Whether the service executed a write or a non-local read, which takes service time.
     has_executed_request: bool,
+    /// What the applier has sent after its last operation.
+    last_packets: Vec<(Address, Bytes)>,
 }
 
 /// A read on a view, which executes only when it ends, so that later writes can expose a bad view.
@@ -86,6 +89,8 @@ pub(super) enum DrainEnd {
     Idle(Instant),
     Stopped(StopReason),
     Crashed,
+    /// A write has ended the process, which restarts by itself.
+    GaveUp(GivenUp),
 }
 
 /// Extra appliers that execute the same work as the main one, and must agree with it.
@@ -115,7 +120,10 @@ pub(crate) struct Process {
     owed_replies: Option<Replies>,
     local_reads: LocalReads,
     may_halt: bool,
-    /// Set when damage has left the applier without a state, so the node must stop.
+    /// The last operation of an entry with failed calls, until their replies are recorded.
+    unsettled: Option<Committed>,
+    watchdog: Watchdog,
+    /// Set when damage or a fatal write has left the applier without a state.
     has_lost_state: bool,
     /// Imitates a separate apply thread: progress is reported only with the node's next input,
     /// unless the node is waiting for it.
@@ -157,6 +165,8 @@ impl Process {
             checkers,
             local_reads,
             may_halt,
+            unsettled: None,
+            watchdog: Watchdog::default(),
             has_lost_state: false,
             reports_late: false,
             report_deferred_at: None,
@@ -169,6 +179,14 @@ impl Process {
 
     pub(super) fn set_timer_delay(&mut self, delay: Duration) {
         self.timer_delay = delay;
+    }
+
+    pub(super) fn watch_writes(&mut self, fatal: Option<FatalWrites>, earlier: &Watchdog) {
+        self.watchdog = earlier.successor(fatal);
+    }
+
+    pub(super) fn watchdog(&self) -> &Watchdog {
+        &self.watchdog
     }
 
     pub(super) fn randomize_driver(&mut self, rng: &mut impl RngExt) {
@@ -359,7 +377,8 @@ impl Process {
 
     pub(super) fn service_due(&self) -> Instant {
         let ends = self.slow_reads.iter().map(|read| read.ends_at);
-        ends.fold(self.thread.next_finish_at(), Ord::min)
+        let due = self.thread.next_finish_at().min(self.watchdog.fires_at());
+        ends.fold(due, Ord::min)
     }
 
     pub(super) fn set_blocking_read_time(&mut self, time: Duration) {
@@ -553,6 +572,8 @@ impl Process {
                 let work = first.work.clone();
                 if work == Work::Reset {
                     self.reset(now, checkers, drained);
+                } else if let Work::Resume(..) = work {
+                    self.resume(now, checkers, drained);
                 } else if self.applier.halted().is_some() {
                     self.execute_while_halted(now, work, checkers, drained);
                 } else {
@@ -585,6 +606,49 @@ impl Process {
             .expect("the work runs no operation");
         self.node.handle_halted(self.applier.halt());
         self.applier.halt() != halt_before
+    }
+
+    /// Lets the applier finish the entry on which it has halted, and send its replies.
+    fn resume(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut DrainedOutputs) {
+        let mut packets = Vec::new();
+        let send = &mut |to, packet| packets.push((to, packet));
+        let queue = self.thread.queue();
+        queue
+            .execute(&mut self.applier, send, &mut |_, _, _| true)
+            .expect("the work runs no operation");
+        self.check_settled(packets, checkers, drained);
+        self.flush(now, drained);
+        self.node.handle_halted(self.applier.halt());
+    }
+
+    /// Checks the end of an entry with failed calls, if that has come and has sent `packets`.
+    fn check_settled(
+        &mut self,
+        packets: Vec<(Address, Bytes)>,
+        checkers: &mut Checkers,
+        drained: &mut DrainedOutputs,
+    ) {
+        let has_ended = !self.applier.has_failed_calls();
+        if let Some(last) = self.unsettled.take_if(|_| has_ended)
+            && let Some(owed) = &mut self.owed_replies
+        {
+            let log = self.node.consensus().log();
+            let verdict = log.skip_at(last.index, LogIndex::MAX);
+            drained.record_verdict(checkers.check_settled(&self.node, &last, &mut self.applier));
+            drained.record_verdict(owed.check_settled(verdict, &self.applier));
+            drained.record_verdict(owed.check_sent(&packets));
+        }
+        if let Some(twin) = &mut self.twin {
+            twin.expect_packets(&packets);
+        }
+        drained.replies.extend(packets);
+    }
+
+    fn forget_unsettled(&mut self) {
+        self.unsettled = None;
+        if let Some(owed) = &mut self.owed_replies {
+            owed.forget_unsettled();
+        }
     }
 
     fn execute_while_halted(
@@ -647,6 +711,7 @@ impl Process {
         let Applied {
             result,
             has_executed_request,
+            last_packets,
         } = self.apply_and_check(now, &work, checkers, drained);
 
         if let Some(store) = self.applier.store()
@@ -655,6 +720,11 @@ impl Process {
             self.lose_state(error);
             return has_executed_request;
         }
+        if self.watchdog.is_stuck() {
+            self.drop_state();
+            return has_executed_request;
+        }
+        self.check_settled(last_packets, checkers, drained);
         self.report_local_reads(now, self.applier.halted().is_none(), drained);
 
         if result.is_err() && self.may_halt {
@@ -725,6 +795,8 @@ impl Process {
             local_reads,
             slow_reads,
             slow_read_time,
+            unsettled,
+            watchdog,
             ..
         } = self;
 
@@ -745,14 +817,23 @@ impl Process {
         let mut has_executed_request = false;
         let mut waits = applier.counters().waits_for_views;
 
-        // Runs after each operation. Returns `false` after a table failure, when the node must stop
-        // without sending anything more.
+        // Runs after each operation. Returns `false` after a table failure or a fatal write, when
+        // the applier must not send anything more.
         let mut check = |applier: &mut Applier, work: Work, effect: Effect| {
             has_executed_request |= matches!(effect, Effect::Wrote | Effect::Queried);
             let packets = sent.take();
             let calls = (probe.take_calls)(applier);
             if applier.store().is_some_and(|store| store.check().is_err()) {
                 return false;
+            }
+
+            if let Work::Apply(operation) = &work {
+                if effect == Effect::Wrote && !watchdog.lets_finish(now, operation) {
+                    return false;
+                }
+                if operation.part.is_last && applier.has_failed_calls() {
+                    *unsettled = Some(operation.clone());
+                }
             }
 
             let digest = applier.take_digest();
@@ -833,6 +914,10 @@ impl Process {
                 *restored = None;
             }
             if let Some(restored) = restored {
+                // The copy would end the entry in the same call.
+                if applier.has_failed_calls() {
+                    restored.stop_following();
+                }
                 drained.record_verdict(restored.mirror_work(&work, effect, &packets, applier));
             }
             if misses_deadline && effect == Effect::Queried {
@@ -873,6 +958,7 @@ impl Process {
         Applied {
             result,
             has_executed_request,
+            last_packets: sent.take(),
         }
     }
 
@@ -907,13 +993,14 @@ impl Process {
         Ok(())
     }
 
-    /// Resets the applier after an operator has skipped an entry.
+    /// Resets the applier, so that it replays its log without the calls that were dropped.
     fn reset(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut DrainedOutputs) {
         if self.has_unflushed_replies {
             self.flush(now, drained);
         }
         drained.record_verdict(self.drain_twin(checkers));
         self.execute_unchecked();
+        self.forget_unsettled();
         self.desync_restored();
         checkers.on_replay_from_start(self.node.me().node());
 
@@ -932,6 +1019,7 @@ impl Process {
         checkers: &mut Checkers,
     ) -> checkers::Result {
         let twin_verdict = self.drain_twin(checkers);
+        self.forget_unsettled();
         self.desync_restored();
 
         let to_storage_error = |error| match error {
@@ -976,17 +1064,23 @@ impl Process {
     }
 
     fn lose_state(&mut self, error: StorageError) {
+        self.drop_state();
+        self.node.handle_storage_error(error);
+    }
+
+    fn drop_state(&mut self) {
         self.has_lost_state = true;
         self.slow_reads.clear();
         self.has_unflushed_replies = false;
         self.twin = None;
         self.restored = None;
-        self.node.handle_storage_error(error);
     }
 
     /// Whether the node has yet to hear of executed entries or direct reads.
     pub(super) fn owes_report(&self) -> bool {
-        self.applier.applied() > self.node.applied() || self.applier.executed_reads().is_some()
+        let has_news =
+            self.applier.applied() > self.node.applied() || self.applier.executed_reads().is_some();
+        has_news && !self.watchdog.is_stuck()
     }
 
     /// Whether the progress report can't wait for the node's next input.
@@ -1021,6 +1115,9 @@ impl Process {
 
     /// Tells the node how far the applier has got, and which direct reads it executed.
     pub(super) fn report_applied(&mut self, now: Instant) {
+        if self.watchdog.is_stuck() {
+            return;
+        }
         self.apply_report = self.applier.apply_report();
         // The node learns of timers only from this report, so a later deadline makes them late.
         self.node.handle_apply_report(ApplyReport {

@@ -41,6 +41,7 @@ const START_COUNTERS: [&str; 7] = [
     "stores_broken",
     "disks_damaged",
     "restarts_for_damage",
+    "writes_given_up",
 ];
 
 const RARE_COUNTERS: [&str; 12] = [

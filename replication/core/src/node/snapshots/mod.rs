@@ -495,12 +495,12 @@ impl Snapshots {
     /// Whether entries may be dispatched, or must wait for a save.
     #[inline]
     pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
-        // A halted service restarts from the latest saved state, so it has to wait for a running
-        // save.
+        // A service that can't roll back restarts from the latest saved state, so it has to wait
+        // for a running save.
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
             State::Saving { .. } => {
-                execution.halted_at().is_some()
+                execution.halt().is_some_and(|halt| !halt.is_intact())
                     || self.pacer.is_at_limit()
                     || self.wal.is_at_limit(self.limits())
             }
@@ -1032,10 +1032,8 @@ fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     // Until we've dispatched the decision to skip an entry, we may have executed that entry.
     // Other settings don't count: their commit may need a follower that waits for this snapshot.
-    let skipped = &log.settings().skipped;
-    let knows_skips = skipped.is_empty()
-        || *skipped == log.settings_at(index).skipped
-        || execution.has_obeyed_verdicts(log);
+    // Whoever loads the snapshot couldn't tell, and so assumes that we have.
+    let knows_skips = !log.has_later_decision(index);
     // The metadata needs the entries around the index, which may not be in memory during a replay.
     let is_in_memory = index + 1 >= log.first();
 

@@ -26,12 +26,10 @@ pub(super) struct Halts {
     ticks_halted: u32,
     /// The halt that the applier has been told how to leave, and the entry's skip at the time.
     resolved: Option<(Halt, Skip)>,
-    /// What the applier was told to skip, for the entries that are still in the log.
+    /// What the applier was told to skip, while the decision is still in the log.
     skipped: BTreeMap<LogIndex, Skip>,
     /// The committed skips that leaders have announced, ahead of the entries that decide them.
     expected: BTreeMap<LogIndex, Skip>,
-    /// Our state continues from the snapshot at this index.
-    installed: LogIndex,
     next_report_at: Instant,
 }
 
@@ -90,10 +88,6 @@ impl Halts {
         self.resolved = self
             .current
             .map(|halt| (halt, committed_skip(halt.index, raft)));
-    }
-
-    pub(super) fn handle_install(&mut self, index: LogIndex) {
-        self.installed = index;
     }
 
     pub(super) fn should_send(
@@ -175,19 +169,19 @@ impl Halts {
         true
     }
 
-    /// Whether our state is that of a replica that has skipped `parts` at `index`.
-    pub(super) fn has_obeyed(&self, index: LogIndex, parts: Skip, log: &Log) -> bool {
+    /// Whether our state is that of a replica that has skipped `parts` at `index`. Such a replica
+    /// takes no snapshot between an entry and the decision about it.
+    fn has_obeyed(&self, index: LogIndex, parts: Skip, log: &Log) -> bool {
         // A later decision on the same entry replaces this one.
         let is_final = |skip: &Skip| *skip == log.skip_at(index, LogIndex::MAX);
-        index <= self.installed
-            || index < log.oldest()
-            || (self.skipped.get(&index)).is_some_and(|it| it.contains(parts) || is_final(it))
+        let skipped = self.skipped.get(&index);
+        skipped.is_some_and(|it| it.contains(parts) || is_final(it))
     }
 
     /// Returns an entry that we haven't skipped as the settings entry at `index` demands.
     pub(super) fn find_disobeyed(&mut self, index: LogIndex, log: &Log) -> Option<LogIndex> {
         while let Some(oldest) = self.skipped.first_entry()
-            && *oldest.key() < log.oldest()
+            && log.skip_at(*oldest.key(), LogIndex::MAX) == Skip::default()
         {
             oldest.remove();
         }

@@ -229,13 +229,6 @@ impl Execution {
         self.halts.expect_skips(skips, self.dispatched);
     }
 
-    /// Whether we've skipped all that the latest settings of format 2 say about dispatched entries.
-    pub(crate) fn has_obeyed_verdicts(&self, log: &Log) -> bool {
-        let mut dispatched = log.settings().skipped.range(..=self.dispatched);
-        log.settings().service.format() >= Format::SECOND
-            && dispatched.all(|(index, skip)| self.halts.has_obeyed(*index, *skip, log))
-    }
-
     /// Describes our execution to the leader.
     pub(crate) fn report(&self, raft: &Consensus) -> ExecutionReport {
         let unresolved = self
@@ -689,7 +682,7 @@ impl Execution {
     /// dispatch may continue.
     ///
     /// A service that couldn't roll the call back is reset to one of `snapshots` or to the start of
-    /// the log. If neither is possible, the node stops.
+    /// the log. If neither is possible, the node stops or fetches another's state.
     fn try_resolve_halt(
         &mut self,
         snapshots: impl Iterator<Item = SnapshotInfo>,
@@ -724,7 +717,12 @@ impl Execution {
             .last();
         if snapshot.is_none() && log.first() > 1 {
             guard!("skip-without-earlier-state");
-            cx.out.stop(StopReason::CannotSkip { index: halted_at });
+            // A memory node would lose its vote by stopping, and the leader has an earlier state.
+            if halt.failure.is_some() && !self.config.durable {
+                self.divergence.abandon_state(halted_at, halted_at, cx);
+            } else {
+                cx.out.stop(StopReason::CannotSkip { index: halted_at });
+            }
             return false;
         }
 
@@ -807,7 +805,6 @@ impl Execution {
         self.divergence.handle_state_replaced(info.index, out);
         self.replay.advance_to(info.index, out);
         self.dispatched = info.index;
-        self.halts.handle_install(info.index);
         self.follow_builds(info.index, log, out);
         self.pending_installs = match self.pending_installs() {
             Some(range) => info.index.min(*range.start())..=info.index.max(*range.end()),
@@ -900,7 +897,7 @@ impl Execution {
     /// or if we can't compute it.
     pub(crate) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
         let last = *self.last_index_at_stop.get_or_insert(cx.raft.log().last());
-        let can_hash = self.is_verified() && self.is_healthy();
+        let can_hash = self.is_verified() && self.is_healthy() && self.is_build_logged;
         if !can_hash || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
@@ -962,13 +959,14 @@ impl Execution {
     /// no member can supply a state, stops the node instead.
     pub(crate) fn retransmit_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
         if self.is_verified() {
-            self.divergence.retransmit_hash(
-                cx.now,
-                self.dispatched,
-                members,
-                cx.raft.term(),
-                cx.out,
-            );
+            // Members that lack a verdict could otherwise outvote those that have obeyed it.
+            let hashable = if self.is_build_logged {
+                self.dispatched
+            } else {
+                0
+            };
+            self.divergence
+                .retransmit_hash(cx.now, hashable, members, cx.raft.term(), cx.out);
         } else {
             self.divergence
                 .stop_if_unrepairable(cx.now, members, cx.out);

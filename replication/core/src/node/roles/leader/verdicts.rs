@@ -88,7 +88,9 @@ impl Verdicts {
         let has_executed = |member: &MemberId| {
             applied_by(*member) >= failed.index && self.execution_of(*member) != Execution::Diverged
         };
-        failed.verdict == raft.log().skip_at(failed.index, LogIndex::MAX)
+        // Until we've committed an entry, an earlier leader's verdict could still take effect.
+        raft.has_committed_in_term()
+            && failed.verdict == raft.log().skip_at(failed.index, LogIndex::MAX)
             && raft.membership().members.keys().any(has_executed)
     }
 
@@ -114,18 +116,22 @@ impl Verdicts {
         let membership = raft.membership();
 
         let mut failures = Vec::new();
-        let mut covered_builds = Vec::new();
+        let mut failed_builds = Vec::new();
+        let mut diverged_builds = Vec::new();
         let mut accounted_for = Vec::new();
+        let has_waited = now.since(since) >= SILENCE;
         let (mut has_silent, mut has_lagging) = (false, false);
         for &member in membership.members.keys() {
             let follower = followers.get(member);
             let applied = follower.map_or(0, |it| it.reported().applied());
+            let build = self.reports.get(&member).map(|it| it.report.build);
             match self.execution_of(member) {
                 Execution::Halted(failed) if (failed.index, failed.verdict) == (index, earlier) => {
                     failures.push(failed);
+                    failed_builds.extend(build);
                 }
-                // It will only resume from the snapshot of a member that has obeyed the verdict.
-                Execution::Diverged => {}
+                // It may need a snapshot that no member can take before the verdict.
+                Execution::Diverged => diverged_builds.extend(build),
                 _ if applied >= index && !mutated!(MajorityDropsCall) => return None,
                 // It may have answered, or be about to.
                 _ if member.node() == replier && !mutated!(MajorityDropsCall) => return None,
@@ -133,8 +139,7 @@ impl Verdicts {
                     let heard = follower.and_then(|it| it.heard());
                     if now.since(heard.unwrap_or(self.elected_at)) >= SILENCE {
                         has_silent = true;
-                    } else if heard.is_some() && applied + 1 < index && now.since(since) >= SILENCE
-                    {
+                    } else if heard.is_some() && applied + 1 < index && has_waited {
                         // It hasn't begun the entry, and stops before it when it sees the verdict.
                         has_lagging = true;
                     } else if !mutated!(MajorityDropsCall) {
@@ -144,7 +149,6 @@ impl Verdicts {
                 }
             }
             accounted_for.push(member);
-            covered_builds.extend(self.reports.get(&member).map(|it| it.report.build));
         }
 
         // The member that got furthest may have answered the calls before its first failure.
@@ -156,17 +160,24 @@ impl Verdicts {
         // that runs another one by now. Only if all have failed at their first try is that ruled out.
         let is_first_try =
             failures.iter().filter(|it| !it.was_stored).count() == membership.members.len();
-        let mut builds = log.builds_since(index);
-        let has_other_build = !is_first_try && builds.any(|build| !covered_builds.contains(&build));
+        let untried = log.builds_since(index);
+        let untried = Vec::from_iter(untried.filter(|build| !failed_builds.contains(build)));
+        let has_other_build =
+            !is_first_try && untried.iter().any(|build| !diverged_builds.contains(build));
         // Time and memory differ between nodes, so only a panic says anything about the others.
         let is_given_up = failures.iter().any(|it| it.is_given_up);
         let is_same_panic = log.settings_at(index).service.is_typed()
             && own.location != 0
             && failures.iter().all(|it| it.location == own.location);
 
+        // A member that is repaired or restarted just now could execute the call and reply before
+        // it has the verdict.
+        let may_succeed = !untried.is_empty() || (is_given_up && !diverged_builds.is_empty());
+
         let is_unsafe = !membership.is_quorum(|member| accounted_for.contains(&member))
             || !calls.contains(earlier.calls())
             || calls == earlier.calls()
+            || (may_succeed && !diverged_builds.is_empty() && !has_waited)
             || (failures.iter().any(|it| it.may_have_finished) && !mutated!(FinishedCallDropped))
             || (guard!("verdict-despite-other-build", has_other_build)
                 && !mutated!(BuildsNotLogged))
@@ -176,7 +187,7 @@ impl Verdicts {
             return None;
         }
 
-        let is_presumed = has_silent || earlier.contains(Skip::PRESUMED);
+        let is_presumed = has_silent || may_succeed || earlier.contains(Skip::PRESUMED);
         let flags = if is_presumed {
             Skip::PRESUMED
         } else {
