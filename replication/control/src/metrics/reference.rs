@@ -13,9 +13,9 @@ use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
 use hovercraft_multicast::{aggregator, shell};
 use hovercraft_runtime::metrics::telemetry::{MethodTimeCounters, OperationCounters};
 use hovercraft_runtime::metrics::{
-    AdminCounters, DiskCounters, DiskGauges, IdempotencyCounters, IdempotencyGauges, LoopCounters,
-    ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SnapshotStoreCounters,
-    SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
+    AdminCounters, CallGauges, DiskCounters, DiskGauges, IdempotencyCounters, IdempotencyGauges,
+    LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
+    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 use r2p2::feedback::InboxCounters;
 use r2p2::server::ServerCounters;
@@ -74,6 +74,7 @@ pub(super) struct Reference {
 const EXPORTED: &[&str] = &[
     // Stable (docs/reference/compatibility.md). The alerts and the dashboard use only these.
     "hovercraft_aggregator_armed_groups",
+    "hovercraft_applier_callbacks_failed_total",
     "hovercraft_applier_queue_length",
     "hovercraft_applier_reads_executed_total",
     "hovercraft_applier_replies_sent_total",
@@ -92,6 +93,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_gateway_in_flight_requests",
     "hovercraft_gateway_requests_admitted_total",
     "hovercraft_gateway_requests_refused_total",
+    "hovercraft_method_panics_total",
     "hovercraft_node_active_version",
     "hovercraft_node_bodies_fetched_total",
     "hovercraft_node_build_version",
@@ -146,7 +148,9 @@ const EXPORTED: &[&str] = &[
     "hovercraft_socket_datagrams_dropped_total",
     "hovercraft_socket_received_datagrams_total",
     // Unstable, but mentioned in the user documentation.
+    "hovercraft_applier_callbacks_dropped_total",
     "hovercraft_applier_requests_on_workers_total",
+    "hovercraft_applier_writes_failed_total",
     "hovercraft_archive_bases_failed_total",
     "hovercraft_archive_bases_total",
     "hovercraft_archive_last_index",
@@ -158,11 +162,13 @@ const EXPORTED: &[&str] = &[
     "hovercraft_method_calls_total",
     "hovercraft_method_errors_total",
     "hovercraft_method_execution_seconds_total",
+    "hovercraft_method_rebuilds_total",
     "hovercraft_node_bundles_received_total",
     "hovercraft_node_checkpoints_saved_total",
     "hovercraft_node_local_reads_received_total",
     "hovercraft_node_local_reads_refused_total",
     "hovercraft_node_reads_withdrawn_total",
+    "hovercraft_node_requests_throttled_total",
     "hovercraft_node_waits_for_checkpoints_total",
     "hovercraft_service_metrics_up",
     "hovercraft_socket_ring_received_datagrams_total",
@@ -224,6 +230,7 @@ fn declared_metrics() -> Reference {
     all.add_counters("watch", WatchCounters::describe());
     all.add_counters("runtime", LoopCounters::describe());
     all.add_counters("runtime", AdminCounters::describe());
+    all.add_gauges("runtime", CallGauges::describe());
     all.add_counters("supervisor", SupervisorCounters::describe());
 
     all.add_counters("log", LogCounters::describe());

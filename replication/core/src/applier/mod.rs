@@ -7,6 +7,7 @@
 //! node was chosen to answer the request only affects the packets that are sent.
 
 mod beacon;
+mod call_history;
 mod calls;
 mod config;
 mod containment;
@@ -44,7 +45,7 @@ use r2p2::wire::{ClientKey, ReplyStatus, Session};
 use r2p2::{Address, Handle};
 
 use crate::Format;
-pub use crate::applier::digests::StateDigest;
+pub use crate::applier::digests::{FieldDigest, StateDigest};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
 use crate::log::settings::{Settings, Skip};
@@ -64,6 +65,7 @@ use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
 use beacon::show;
 pub use beacon::{Beacon, CallId, GivenUp, Running};
+pub use call_history::{CallHistory, FINISHED_CALLS_MAX, FinishedCalls, Interruption, LastRun};
 use calls::Calls;
 pub use calls::{Call, CallFailure, CallerKey, CountedMethod, MethodCounters};
 pub use config::ApplierConfig;
@@ -83,7 +85,7 @@ pub use replicated::ApplyReport;
 use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
 pub use running_reads::RunningReads;
-pub(crate) use running_reads::{QueuedRead, ReadName};
+pub(crate) use running_reads::{MethodTag, QueuedRead, ReadName};
 use scheduler::{BorrowedApplier, NextAction, Plan, Retired, Route, Scheduler, Started};
 pub use scheduler::{Job, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
@@ -355,8 +357,8 @@ impl Applier {
                     });
                 Effect::Retransmitted
             }
-            Work::Digest => {
-                self.compute_digest();
+            Work::Digest | Work::FullDigest => {
+                self.compute_digest(matches!(work, Work::FullDigest));
                 Effect::Hashed
             }
             Work::Reset => self.reset(),
@@ -381,14 +383,17 @@ impl Applier {
                 self.reply_writer.raise_epoch(epoch);
                 Effect::Membership
             }
-            work @ (Work::Snapshot(_) | Work::Install(_)) => {
+            work @ (Work::Snapshot(_) | Work::SetAside(_) | Work::Install(_)) => {
                 panic!("the caller must handle work that needs a snapshot store: {work:?}")
             }
         })
     }
 
-    fn compute_digest(&mut self) {
-        let (digest, premature) = self.replicated.digest();
+    fn compute_digest(&mut self, is_full: bool) {
+        let (mut digest, premature) = self.replicated.digest();
+        if is_full {
+            digest.fields = self.replicated.field_digest();
+        }
         // Digests are frequent, so log only when such a row first appears.
         if let Some(row) = &premature
             && !self.has_premature_row
@@ -1121,6 +1126,11 @@ impl Applier {
             {
                 return Ok(Effect::ReadElsewhere);
             }
+            let method = self.calls.tag_of(body);
+            if self.running_reads.refuses(method) && !has_begun {
+                return Ok(Effect::ReadElsewhere);
+            }
+            self.running_reads.set_method(method);
             // If the read turns out to be slow, this lets the network thread answer a
             // retransmission with IN_PROGRESS while we are inside the service.
             self.running_reads.enter(&entry.request);
@@ -1345,20 +1355,26 @@ impl Applier {
             return self.postpone(read.clone());
         }
 
+        let method = self.calls.tag_of(body);
+        if self.running_reads.refuses(method) {
+            return self.count_effect(Effect::ReadElsewhere);
+        }
+        self.running_reads.set_method(method);
+
         let index = self.applied();
         let sessions = self.sessions();
-        let context = self.replicated.context(
+        let mut context = self.replicated.context(
             self.replicated.last_number(),
             sessions.time(),
             sessions.caller(request),
         );
         let reply = self.reply_writer.cleared_reply();
         self.running_reads.enter(request);
-        let (offer, expiry) = time_use::observe(|| {
+        let (offer, expiry) = time_use::observe(&mut context, |context| {
             run_query(
                 (self.replicated.service(), &self.calls),
                 Some(&self.slow_reads),
-                &context,
+                context,
                 body,
                 reply,
                 &mut self.counters,
@@ -1934,7 +1950,9 @@ impl Applier {
         self.local_replies.drain(..)
     }
 
-    /// Tells the service how long the driver has just spent executing work.
+    /// Records how long the driver has spent executing since the previous call, without its waits
+    /// and its I/O. Call this once per [flush](Self::flush).
+    #[inline]
     pub fn record_busy_time(&mut self, duration: Duration) {
         self.replicated.record_busy_time(duration);
     }
@@ -2110,8 +2128,8 @@ fn run_query(
         None
     };
     let offer = show(calls.shown(body, || Running::Read), || catch(query));
-    offer.unwrap_or_else(|_| {
-        reply_writer::fail_read(reply, counters);
+    offer.unwrap_or_else(|message| {
+        reply_writer::fail_read(&message, reply, counters);
         None
     })
 }

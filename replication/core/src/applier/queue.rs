@@ -1,7 +1,6 @@
 //! The execution loop, which every driver of an [`Applier`] runs.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use super::scheduler::Route;
 use super::{Applier, ApplyPanic, Effect, SchedulerAction, ShouldContinue, Ticket, Transmit, Work};
@@ -71,6 +70,8 @@ pub enum Step<T> {
     Snapshot(Box<SnapshotRequest>),
     /// Tell the node that its snapshot wasn't saved, because the applier has halted.
     SnapshotSkipped,
+    /// Save a copy of the state, if there is a disk; see [`Work::SetAside`].
+    SetAside(Box<SnapshotRequest>),
     /// Replace the state; see [`Work::Install`].
     Install(SnapshotInfo),
     /// Nothing. A bundle has been replaced with its operations, to be scheduled one by one.
@@ -196,7 +197,12 @@ impl<T: Tag> WorkQueue<T> {
             _ if applier.must_wait_for_reads(work) => Route::Wait,
             _ => Route::Now,
         };
-        if !matches!(route, Route::Now) || matches!(work, Work::Snapshot(_) | Work::Install(_)) {
+        if !matches!(route, Route::Now)
+            || matches!(
+                work,
+                Work::Snapshot(_) | Work::SetAside(_) | Work::Install(_)
+            )
+        {
             return self.follow(route, applier, send);
         }
 
@@ -242,6 +248,7 @@ impl<T: Tag> WorkQueue<T> {
             Route::Now => match self.take_first().work {
                 Work::Snapshot(_) if applier.halted().is_some() => Step::SnapshotSkipped,
                 Work::Snapshot(wanted) => Step::Snapshot(Box::new(wanted)),
+                Work::SetAside(wanted) => Step::SetAside(Box::new(wanted)),
                 Work::Install(info) => Step::Install(info),
                 work => unreachable!("the applier executes {work:?}"),
             },
@@ -303,12 +310,4 @@ impl<T> From<Work> for Queued<T> {
     fn from(work: Work) -> Self {
         Self { work, tag: None }
     }
-}
-
-impl Applier {
-    /// Records how long the driver has spent executing since the previous call, without its waits
-    /// and its I/O. Call this once per [flush](Self::flush), before taking the
-    /// [report](Self::apply_report).
-    #[inline]
-    pub fn record_busy_time(&mut self, _duration: Duration) {}
 }

@@ -390,10 +390,18 @@ fn any_message() -> impl Strategy<Value = Message> {
                     replies,
                     state,
                     is_table_hash: build % 2 == 1,
+                    fields: None,
                     build_info: BuildInfo { version, build },
                 })
             }
         ),
+        any::<(u64, u64, u32, u64)>().prop_map(|(index, hash, version, build)| {
+            Message::FieldHash(FieldHash {
+                index,
+                hash,
+                build_info: BuildInfo { version, build },
+            })
+        }),
         snapshot_messages(),
         prop::collection::vec(any::<u128>(), 0..5).prop_map(|ids| Message::ForwardIds(
             ForwardIds {
@@ -471,6 +479,17 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         missing,
         number().prop_map(|min| Message::Behind(Behind { min })),
         any::<u64>().prop_map(Message::Locate),
+        (
+            any::<(bool, bool)>(),
+            prop::collection::vec(any::<u64>(), 0..=Occupation::METHODS_MAX)
+        )
+            .prop_map(|((is_free, wants_restart), methods)| Message::Occupation(
+                Occupation {
+                    is_free,
+                    wants_restart,
+                    methods,
+                }
+            )),
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
         any::<u8>().prop_map(Message::Deaf),
