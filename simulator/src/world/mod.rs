@@ -117,7 +117,10 @@ impl World {
     ///
     /// # Panics
     /// If `programs` is empty.
-    pub fn with_builds(config: WorldConfig, programs: Vec<Program>) -> Self {
+    pub fn with_builds(config: WorldConfig, mut programs: Vec<Program>) -> Self {
+        if config.previous_release {
+            programs = Vec::from_iter(programs.into_iter().map(Program::of_previous_release));
+        }
         assert!(!programs.is_empty(), "`programs` must not be empty");
         if config.checks {
             r2p2::verify::switch_on();

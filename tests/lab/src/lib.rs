@@ -17,6 +17,7 @@ mod bench;
 pub mod blobs;
 #[cfg(feature = "cli")]
 pub mod cli;
+pub mod diary;
 pub mod fuzz;
 pub mod overload;
 pub mod scenario;

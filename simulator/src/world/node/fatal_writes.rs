@@ -26,12 +26,15 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(super) fn successor(&self, fatal: Option<FatalWrites>) -> Self {
+    pub(super) fn successor(&self) -> Self {
         Self {
-            fatal,
-            finished: self.finished,
             stuck: None,
+            ..*self
         }
+    }
+
+    pub(super) fn set_fatal_writes(&mut self, fatal: Option<FatalWrites>) {
+        self.fatal = fatal;
     }
 
     /// Returns `false` if the process must act as if this write had never returned.

@@ -116,7 +116,7 @@ pub struct HostSettings {
     /// Whether, from the next start, a service panic halts execution until the cluster or an
     /// operator has dealt with it, instead of failing the run.
     pub may_halt: bool,
-    /// The writes that hang or kill the process, from the next start. Needs `may_halt`.
+    /// The writes that hang or kill the process. Needs `may_halt`.
     pub fatal_writes: Option<FatalWrites>,
     /// Overrides the world's session limits at the next start.
     pub sessions: Option<SessionLimits>,
@@ -646,7 +646,7 @@ impl Host {
             self.settings.may_halt,
         );
         process.set_timer_delay(world.timer_delay);
-        process.watch_writes(self.settings.fatal_writes, &self.watchdog);
+        *process.watchdog() = self.watchdog.successor();
         if world.varied_drivers {
             process.randomize_driver(&mut stream(world.seed, "driver", stream_number));
         }
@@ -895,6 +895,9 @@ impl Host {
             return DrainEnd::GaveUp(call);
         }
 
+        process
+            .watchdog()
+            .set_fatal_writes(self.settings.fatal_writes);
         process.set_slow_read_time(self.settings.slow_read_time);
         process.set_blocking_read_time(self.settings.blocking_read_time);
         process.set_service_hangs(self.backlog.hangs(NodeThread::Service));

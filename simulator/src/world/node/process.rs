@@ -16,7 +16,7 @@ use hovercraft_core::{LogIndex, Node, Output};
 use r2p2::{Address, Instant};
 use rand::RngExt;
 
-use super::fatal_writes::{FatalWrites, Watchdog};
+use super::fatal_writes::Watchdog;
 use super::service_thread::{Pace, ServiceThread, Stride};
 use crate::addresses::PEER_PORT;
 use crate::bundles;
@@ -181,12 +181,8 @@ impl Process {
         self.timer_delay = delay;
     }
 
-    pub(super) fn watch_writes(&mut self, fatal: Option<FatalWrites>, earlier: &Watchdog) {
-        self.watchdog = earlier.successor(fatal);
-    }
-
-    pub(super) fn watchdog(&self) -> &Watchdog {
-        &self.watchdog
+    pub(super) fn watchdog(&mut self) -> &mut Watchdog {
+        &mut self.watchdog
     }
 
     pub(super) fn randomize_driver(&mut self, rng: &mut impl RngExt) {

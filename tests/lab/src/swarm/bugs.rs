@@ -59,7 +59,8 @@ pub enum Bug {
     Damage,
     /// Some or all nodes restart with a build that executes an earlier or later write differently.
     ChangedBuild,
-    /// A write panics. One node may get a build without the panic while the others skip the write.
+    /// A write panics in format 1. One node may get a build without the panic while the others skip
+    /// the write.
     Panic,
     /// The version or format changes without a node, which may then be elected.
     OutdatedBuild,
@@ -162,6 +163,7 @@ impl Bugs {
         config.loopback = false;
         config.varied_drivers = true;
         config.may_halt = self.bug == Bug::Panic;
+        config.previous_release = self.bug == Bug::Panic;
         config.node.timing.tick = 2 * MS;
         if options.cluster.mode == Mode::Raft {
             config.node.mode = Mode::Raft;
@@ -834,7 +836,6 @@ impl Phase<'_> {
                     settings.accept_changed_replies = Some(changed.index());
                     self.world.node_mut(id).start();
                 }
-                Some(StopReason::CannotSkip { .. }) => self.world.node_mut(id).start(),
                 Some(StopReason::HasExecuted { .. }) => {
                     self.world.disk_mut(id).replace();
                     self.world.node_mut(id).join();

@@ -2,11 +2,13 @@
 //!
 //! After a clean run, some seeds continue with a second cluster. They overload it ([`Overload`]),
 //! let a follower catch up ([`CatchUp`]), stop and start its nodes ([`Starts`]), restore or recover
-//! it ([`Timelines`]), rotate its keys ([`Rekeying`]), or give its service a bug ([`Bugs`]). Others
-//! compare execution with and without worker threads on [random logs](crate::workers::logs).
+//! it ([`Timelines`]), rotate its keys ([`Rekeying`]), give its service a bug ([`Bugs`]), or let its
+//! calls fail ([`FailedCalls`]). Others compare execution with and without worker threads on
+//! [random logs](crate::workers::logs).
 
 mod bugs;
 mod catch_up;
+mod failed_calls;
 mod fragile;
 mod ledger;
 pub mod model;
@@ -26,6 +28,7 @@ use simulator::swarm::{Case, Report, Verdict};
 
 pub use bugs::{Bug, Bugs};
 pub use catch_up::{CatchUp, Missed};
+pub use failed_calls::FailedCalls;
 pub use overload::{Bottleneck, Overload};
 pub use registers::{LongRegisters, check_of, registers};
 pub use rekeying::Rekeying;

@@ -14,6 +14,7 @@ use simulator::{World, panics};
 
 use super::bugs::Bugs;
 use super::catch_up::CatchUp;
+use super::failed_calls::FailedCalls;
 use super::overload::Overload;
 use super::rekeying::Rekeying;
 use super::starts::Starts;
@@ -104,6 +105,7 @@ const FEATURES: &[Feature] = &[
     }),
     ("rekeying", |phases| phases.rekeying = None),
     ("bugs", |phases| phases.bugs = None),
+    ("failed-calls", |phases| phases.failed_calls = None),
     ("catch-up", |phases| phases.catch_up = None),
     ("logs", |phases| phases.has_logs = false),
     ("overload", |phases| phases.overload = None),
@@ -128,6 +130,7 @@ struct Phases {
     timelines: Option<Timelines>,
     rekeying: Option<Rekeying>,
     bugs: Option<Bugs>,
+    failed_calls: Option<FailedCalls>,
     has_logs: bool,
 }
 
@@ -141,6 +144,7 @@ impl Phases {
             timelines: Timelines::draw(draw),
             rekeying: Rekeying::draw(draw),
             bugs: Bugs::draw(draw),
+            failed_calls: FailedCalls::draw(draw),
             has_logs: draw.chance("logs", LOGS_SHARE),
         };
 
@@ -185,6 +189,9 @@ impl FurtherPhases for OwnPhases {
         }
         if let Some(bugs) = phases.bugs {
             _ = write!(text, "\nbugs       {bugs}");
+        }
+        if let Some(failed_calls) = phases.failed_calls {
+            _ = write!(text, "\nfailures   {failed_calls}");
         }
         if phases.has_logs {
             _ = write!(
@@ -231,6 +238,12 @@ impl FurtherPhases for OwnPhases {
         if let Some(bugs) = phases.bugs {
             results.run(
                 |slot| bugs.run(options, recording, slot),
+                |scenario| scenario,
+            );
+        }
+        if let Some(failed_calls) = phases.failed_calls {
+            results.run(
+                |slot| failed_calls.run(options, recording, slot),
                 |scenario| scenario,
             );
         }

@@ -47,6 +47,12 @@ pub(crate) fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfi
     })
 }
 
+/// Lets a panic halt the nodes until an operator skips its entry.
+pub(crate) fn halts_in_format_1(config: &mut WorldConfig) {
+    config.may_halt = true;
+    config.previous_release = true;
+}
+
 /// Last index of a running node's log.
 #[track_caller]
 pub(crate) fn last(world: &Cluster, id: u16) -> LogIndex {

@@ -18,7 +18,7 @@ use simulator::registers::Request::{self, Add, Get};
 use simulator::registers::decode_reply;
 use simulator::{Flight, Party, Registers, WorldConfig, bundles};
 
-use crate::common::MS;
+use crate::common::{MS, halts_in_format_1};
 
 /// Writing to this register panics in `apply`.
 const FATAL: u64 = 13;
@@ -225,7 +225,7 @@ fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
 #[test]
 fn only_the_operations_that_panic_are_skipped() {
     for fatal in [&[0][..], &[2], &[3], &[1, 3], &[0, 1]] {
-        let mut s = bundling(|config| config.may_halt = true);
+        let mut s = bundling(halts_in_format_1);
         let [leader, _, _] = s.cast();
         let index = s.last(leader) + 1;
         s.client(0).begin_together((0..4).map(|at| {
@@ -338,7 +338,7 @@ fn a_bundle_takes_effect_once_whenever_its_leader_dies() {
 #[test]
 fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
     let mut s = bundling(|config| {
-        config.may_halt = true;
+        halts_in_format_1(config);
         config.node.durable = true;
         config.node.limits.retention.entries_max = 2;
     });
@@ -382,16 +382,10 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
             .map(Some)
     });
 
-    // A node without a snapshot stops when it learns of the skip. One restart must be enough.
-    let mut restarted = Vec::new();
-    for _ in 0..4 {
-        s.run_for(1000 * MS);
-        for id in s.nodes().stopped() {
-            assert!(!restarted.contains(&id), "n{id} stops again");
-            restarted.push(id);
-            s.node_mut(id).start();
-        }
-    }
+    // A node without a snapshot restarts when it learns of the skip. Once must be enough.
+    let restarts = s.observer().faults().restarts;
+    s.run_for(4000 * MS);
+    assert!(s.observer().faults().restarts <= restarts + 3);
 
     s.converge();
     assert!((1..=3).all(|id| s.applier(id).unwrap().halt().is_none()));
@@ -403,7 +397,7 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
 #[test]
 fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let mut s = bundling(|config| {
-        config.may_halt = true;
+        halts_in_format_1(config);
         config.node.durable = true;
         config.node.limits = config.node.limits.within_disk(DiskSpace {
             available: 0,

@@ -15,7 +15,7 @@ use simulator::Registers;
 use simulator::registers::Request::{self, Add, Get, Set};
 use simulator::registers::decode_reply;
 
-use crate::common::{Hooked, Hooks, MS, SECOND};
+use crate::common::{Hooked, Hooks, MS, SECOND, halts_in_format_1};
 
 /// The write on which [`Faulty`] panics.
 const POISON: Request = Set(13, 13);
@@ -158,7 +158,7 @@ fn a_restarted_node_answers_only_after_it_has_caught_up() {
 #[test]
 fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
     let mut s = Scenario::cluster(3)
-        .with(|config| config.may_halt = true)
+        .with(halts_in_format_1)
         .of(Hooked::<Faulty>::default);
     let [_, node, _] = warm_up(&mut s);
     let future = Position::new(position(&s).cluster(), u64::MAX);
@@ -193,7 +193,7 @@ fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
 fn a_skip_commits_behind_a_window_that_is_full_of_bytes() {
     const BYTES: usize = 20_000;
     let setup = Scenario::cluster(3).clients(2).durable().with(|config| {
-        config.may_halt = true;
+        halts_in_format_1(config);
         config.node.limits.retention.bytes_max = BYTES;
         config.node.limits.window_bytes_max = BYTES;
         config.client.session_expiry = Some(6 * SECOND);
@@ -234,7 +234,7 @@ fn a_skip_commits_behind_a_window_that_is_full_of_bytes() {
 #[test]
 fn a_halted_replica_keeps_no_slot_of_a_direct_read() {
     let setup = Scenario::cluster(1).clients(2).with(|config| {
-        config.may_halt = true;
+        halts_in_format_1(config);
         config.client.direct_reads = true;
         config.node.limits.direct_reads_max = 4;
     });

@@ -17,7 +17,7 @@ use simulator::registers::Request::Add;
 use simulator::world::Program;
 use simulator::{Party, Registers, World, WorldConfig};
 
-use crate::common::{Hooked, Hooks, MS, SECOND};
+use crate::common::{Hooked, Hooks, MS, SECOND, halts_in_format_1};
 
 /// The register whose behaviour differs between builds.
 const CHANGED: u64 = 9;
@@ -498,7 +498,9 @@ impl Cluster {
 
     /// Starts nodes that panic when they add to [`CHANGED`], and opens the clients' sessions.
     fn panicking(setup: Setup) -> Self {
-        let setup = setup.with(|config| config.node.limits.catch_up_entries_max = 4);
+        let setup = setup
+            .with(halts_in_format_1)
+            .with(|config| config.node.limits.catch_up_entries_max = 4);
         let mut c = Self::start(setup, PANICKING);
         c.s.add(1, 1);
         c.s.client(1).value(Add(1, 1));

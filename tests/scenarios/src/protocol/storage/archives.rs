@@ -31,10 +31,12 @@ use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 use simulator::world::{Program, Restoration};
 use simulator::{Party, Registers, World, WorldConfig};
 
-use crate::common::{Hooked, Hooks, MS, SECOND};
+use crate::common::{Hooked, Hooks, MS, SECOND, halts_in_format_1};
 
 /// Adding to this register panics.
 const POISONED: u64 = 13;
+/// Index of the build of version 1 in which it doesn't.
+const FIXED: usize = 2;
 /// Number of entries that nodes retain with [`short_log`].
 const SHORT_LOG: usize = 20;
 
@@ -212,7 +214,7 @@ fn a_recovery_from_a_survivor_that_is_behind_starts_another_history() {
 
 #[test]
 fn a_skipped_entry_is_replayed_although_the_archive_ends_before_the_decision() {
-    let mut c = Cluster::archived(|config| config.may_halt = true);
+    let mut c = Cluster::archived(halts_in_format_1);
     let leader = c.s.elect();
     c.write(1);
     c.s.client(1).begin(Add(POISONED, 1));
@@ -237,6 +239,24 @@ fn a_skipped_entry_is_replayed_although_the_archive_ends_before_the_decision() {
     }
     assert_eq!(c.list().histories()[0].last(), skipped);
     c.replay(Target::Entry(skipped)).unwrap();
+}
+
+/// There are more verdicts than the settings list.
+#[test]
+fn a_fixed_build_replays_the_calls_that_the_cluster_has_dropped_as_dropped() {
+    let mut c = Cluster::archived(|config| config.may_halt = true);
+    c.write(1);
+    for _ in 0..20 {
+        c.s.client(1).begin(Add(POISONED, 1));
+        c.until("the write fails", |c| c.s.client(1).outstanding() == 0);
+    }
+    c.write(1);
+    c.catch_up();
+    assert_eq!(c.call(Get(POISONED)), 0);
+    c.catch_up();
+
+    c.program = FIXED;
+    assert_eq!(c.replay_every_entry().len(), 1);
 }
 
 #[test]
@@ -867,8 +887,9 @@ impl Cluster {
             .with(Archiving::configure)
             .with(change);
         let s = setup.of_programs(vec![
-            Counting::<1>::program(&bonus),
-            Counting::<2>::program(&bonus),
+            Counting::<1>::program(&bonus, false),
+            Counting::<2>::program(&bonus, false),
+            Counting::<1>::program(&bonus, true),
         ]);
         let config = ArchiverConfig {
             poll_interval: 10 * MS,
@@ -1068,12 +1089,18 @@ impl Cluster {
 struct Counting<const VERSION: u32> {
     /// Added to each addition, to change behaviour without a new version.
     bonus: u64,
+    is_fixed: bool,
 }
 
 impl<const VERSION: u32> Counting<VERSION> {
-    fn program(bonus: &Rc<Cell<u64>>) -> Program {
+    fn program(bonus: &Rc<Cell<u64>>, is_fixed: bool) -> Program {
         let bonus = Rc::clone(bonus);
-        Program::new(move || Hooked::new(Self { bonus: bonus.get() }))
+        Program::new(move || {
+            Hooked::new(Self {
+                bonus: bonus.get(),
+                is_fixed,
+            })
+        })
     }
 }
 
@@ -1088,7 +1115,7 @@ impl<const VERSION: u32> Hooks for Counting<VERSION> {
         reply: &mut Reply,
     ) {
         let request = match Request::decode(request) {
-            Some(Add(POISONED, _)) => panic!("the register is poisoned"),
+            Some(Add(POISONED, _)) if !self.is_fixed => panic!("the register is poisoned"),
             Some(Add(key, amount)) => {
                 Add(key, amount * u64::from(context.version()) + self.bonus).encode()
             }

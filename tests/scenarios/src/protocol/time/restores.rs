@@ -221,24 +221,22 @@ fn a_direct_read_waits_for_the_step() {
     assert!(early_reads > 0, "no direct read arrived before the step");
 }
 
-/// The survivor can't execute its log until the operator skips the entry, and it accepts that
-/// command only in the new timeline.
+/// The survivor can't execute its log without a verdict, which it can make only in the new
+/// timeline.
 #[test]
 fn a_halted_survivor_recovers_without_a_step() {
     let mut world = with_reminders(7);
     let survivor = world.elect();
+    world
+        .network_mut()
+        .lose_when(|flight| flight.what == "execution_report");
     submit(&mut world, 0, &Request::Panic);
     world.run_for(100 * MS);
-    let halted = world.applier(survivor).unwrap().halted();
-    let index = halted.expect("the service has panicked");
+    assert!(world.applier(survivor).unwrap().halted().is_some());
 
     stop_until(&mut world, [24; 3]);
     world.node_mut(survivor).start();
     world.node_mut(survivor).recover().unwrap();
     world.run_for(SECOND);
-    world
-        .cluster_mut()
-        .command(|node, now| node.skip_entry(now, index, 0))
-        .unwrap();
     assert_times(&mut world, Duration::ZERO, 24 * HOUR);
 }

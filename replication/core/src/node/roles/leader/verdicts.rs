@@ -190,7 +190,8 @@ impl Verdicts {
         // An operator may have removed a member that we were waiting for.
         let mut former = log.membership_at(index).members.keys();
         let has_lost_member = former.any(|member| !membership.members.contains_key(member));
-        let is_presumed = has_silent || has_lost_member || may_succeed || earlier.contains(Skip::PRESUMED);
+        let is_presumed =
+            has_silent || has_lost_member || may_succeed || earlier.contains(Skip::PRESUMED);
         let flags = if is_presumed {
             Skip::PRESUMED
         } else {
