@@ -33,7 +33,7 @@ const ARCHIVE_COUNTERS: [&str; 7] = [
     "archive_hashes_matched",
 ];
 
-const START_COUNTERS: [&str; 7] = [
+const START_COUNTERS: [&str; 8] = [
     "launches_crashed",
     "starts_with_stale_store",
     "stale_stores_set_aside",
