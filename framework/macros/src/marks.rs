@@ -58,7 +58,7 @@ pub(crate) fn mark(function: &mut ImplItemFn, helpers: &Helpers) {
 
 struct Marker<'a> {
     helpers: &'a Helpers,
-    /// What must run before the current statement.
+    /// The marks that must run before the current statement.
     marks: Vec<Stmt>,
     /// Set in a closure, which may run on another thread, and in a macro's arguments. All their
     /// marks go before the enclosing statement.

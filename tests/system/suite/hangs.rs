@@ -99,7 +99,7 @@ fn a_read_is_given_up_only_when_its_client_has_stopped_waiting() {
     let nodes = start("hangs", Threads::One, true);
     let report = Request::Report(2 * LIMIT.as_millis() as u64);
     assert_eq!(call(&nodes.config, HANG, &report).unwrap(), 1);
-    let restarts = || IDS.map(|id| nodes.log(id).matches("anew").count());
+    let restarts = || IDS.map(|id| nodes.log(id).matches("restarting the program,").count());
     assert_eq!(restarts(), [0; 3]);
 
     call(&nodes.config, LIMIT, &Request::Report(u64::MAX)).unwrap_err();

@@ -108,7 +108,7 @@ pub fn current_exe_command() -> Command {
 /// pid. Returns only if that fails.
 ///
 /// Call this on the main thread, because only that one has the parent-death signal of [`spawn`].
-pub fn execute_anew() -> io::Error {
+pub fn execute_again() -> io::Error {
     for child in crate::process::children(std::process::id()) {
         // SAFETY: the calls only take integers, and a null pointer for the unwanted status. A
         // process that isn't our child any more fails the first one, and so isn't killed.

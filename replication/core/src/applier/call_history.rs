@@ -67,7 +67,7 @@ impl FinishedCalls {
     }
 }
 
-/// What a node knows about the calls of its earlier runs.
+/// A node's knowledge of the calls of its earlier runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CallHistory {
     /// These have no time limit, because the node may have answered them.
@@ -92,7 +92,7 @@ pub enum Interruption {
 /// The record of a node's previous run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LastRun {
-    /// What that run knew at its start, plus the calls that it finished.
+    /// That run's knowledge at its start, plus the calls that it finished.
     pub history: CallHistory,
     /// The writes and callbacks that were still running.
     pub interrupted: Vec<(CallId, Interruption)>,

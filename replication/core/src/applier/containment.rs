@@ -1,7 +1,7 @@
 //! Tracks the calls of the current entry that fail (docs/internals/protocol/panics.md).
 //!
-//! If a call panics and is rolled back, the applier goes on as if the cluster had dropped it, but
-//! answers nobody. At the end of the entry it halts until the log confirms that.
+//! If a call panics and is rolled back, the applier continues as if the cluster had dropped it, but
+//! sends no replies. At the end of the entry it halts until the log confirms that.
 
 use r2p2::Handle;
 
@@ -34,7 +34,7 @@ struct Undecided {
     may_have_finished: bool,
 }
 
-/// What becomes of a call.
+/// The fate of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
     Run,

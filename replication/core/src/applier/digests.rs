@@ -30,7 +30,7 @@ pub struct StateDigest {
     pub fields: FieldDigest,
 }
 
-/// What a [`StateDigest`] says about a typed service's fields outside its tables.
+/// The part of a [`StateDigest`] that covers a typed service's fields outside its tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FieldDigest {
     /// They weren't examined this time.

@@ -99,7 +99,7 @@ pub struct Halt {
     pub failure: Option<Failure>,
 }
 
-/// What the cluster needs to decide on the failed calls of an entry.
+/// The evidence for a verdict on the failed calls of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Failure {
     /// All calls of the entry that have failed or were dropped.

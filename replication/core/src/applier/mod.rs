@@ -745,7 +745,7 @@ impl Applier {
             .failed_operation(halt.position);
         let operation = failed.unwrap_or(entry);
         let panic = ApplyPanic::new(operation, self.calls.name_of(&operation.body), panic);
-        // In `unreplicated` mode, there is nobody to ask.
+        // In `unreplicated` mode, there is no other node to ask.
         if !self.replicated.has_logged_settings() {
             tracing::error!(reason = panic.to_string(), "a call has failed");
             self.settle_failures(Skip::default(), send);

@@ -36,7 +36,7 @@ pub struct Queued<T> {
     pub tag: Option<T>,
 }
 
-/// What a driver attaches to its work, such as timestamps.
+/// Data that a driver attaches to its work, such as timestamps.
 pub trait Tag: Copy {
     /// Returns the tag for one operation of a bundle that is split.
     #[must_use]
@@ -60,7 +60,7 @@ pub enum Overlap {
     Full,
 }
 
-/// What a driver must do next.
+/// A driver's next step.
 #[derive(Debug)]
 #[must_use]
 pub enum Step<T> {

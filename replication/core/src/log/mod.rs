@@ -241,7 +241,7 @@ impl Log {
         self.settings.at(index)
     }
 
-    /// What is skipped of the entry at `index`, as decided by the entries up to `known`.
+    /// The skipped parts of the entry at `index`, as decided by the entries up to `known`.
     #[inline]
     pub fn skip_at(&self, index: LogIndex, known: LogIndex) -> Skip {
         if self.skips.is_empty() {

@@ -1,4 +1,4 @@
-//! What a member tells its leader about calls that have failed
+//! A member's report to its leader on failed calls
 //! (docs/internals/protocol/panics.md).
 
 use super::{MessageError, Reader, Writer};

@@ -499,7 +499,7 @@ pub struct Effects {
     scratch: Scratch,
 }
 
-/// What it takes to undo the current call. It means nothing between calls, so copies and
+/// The means to undo the current call. It means nothing between calls, so copies and
 /// comparisons of the effects ignore it.
 #[derive(Debug, Default)]
 struct Scratch {

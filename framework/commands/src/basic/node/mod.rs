@@ -9,7 +9,7 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_control::log_output;
 use hovercraft_control::node::{NodeError, NodeErrorKind, OnFailure, Supervisor};
 use hovercraft_core::NodeId;
-use hovercraft_platform::child::execute_anew;
+use hovercraft_platform::child::execute_again;
 use hovercraft_runtime::node::block_on;
 use hovercraft_runtime::storage::describe_full_disk;
 use r2p2_udp::{Clock, Provider};
@@ -107,10 +107,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let outcome = block_on(node.stopped());
     // A kernel bypass needs the capabilities that this process has dropped for good.
     if node.needs_new_process() && !Provider::is_bypassing(&config.datapath) {
-        tracing::warn!(node = %id, "starting the program anew, to end the hung thread");
+        tracing::warn!(node = %id, "restarting the program, to end the hung thread");
         log_output::flush(LOG_TIMEOUT);
-        let error = execute_anew();
-        tracing::error!(node = %id, %error, "cannot start the program anew");
+        let error = execute_again();
+        tracing::error!(node = %id, %error, "cannot restart the program");
     }
     outcome.map_err(to_failure)?;
     Ok(ExitCode::SUCCESS)

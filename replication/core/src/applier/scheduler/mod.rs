@@ -69,7 +69,7 @@ pub const fn poll_time(workers: usize) -> Duration {
 
 const LOOKAHEAD: usize = 8;
 
-/// What the queue should do with its oldest work.
+/// How the queue should handle its oldest work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
     /// Pass it to `handle`, as if there were no workers.

@@ -52,7 +52,7 @@ pub(crate) struct Outbox {
     dispute_role: DisputeRole,
 }
 
-/// Who answers clients while the replicas dispute their state.
+/// The node that answers clients while the replicas dispute their state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DisputeRole {
     /// There is no dispute.

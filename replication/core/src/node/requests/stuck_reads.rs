@@ -33,7 +33,7 @@ pub(crate) struct StuckReads {
     next_message: Instant,
     /// When each read that is in the way of writes was first seen.
     seen_at: BTreeMap<ReadName, Instant>,
-    /// What this node last said, or would have said.
+    /// This node's last announcement, even if it wasn't sent.
     own: Occupation,
     /// Each member's latest message, and when it arrived.
     peers: BTreeMap<MemberId, (Instant, Occupation)>,

@@ -1045,7 +1045,7 @@ fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     // Until we've dispatched the decision to skip an entry, we may have executed that entry.
     // Other settings don't count: their commit may need a follower that waits for this snapshot.
-    // Whoever loads the snapshot couldn't tell, and so assumes that we have.
+    // A node that loads the snapshot couldn't tell, and so assumes that we have.
     let knows_skips = !log.has_later_decision(index) && !execution.may_lack_verdicts(log);
     // The metadata needs the entries around the index, which may not be in memory during a replay.
     let is_in_memory = index + 1 >= log.first();

@@ -1,4 +1,4 @@
-//! What a [`Rollback`](super::Rollback) and the transactions inside a call tell each other.
+//! The state that a [`Rollback`](super::Rollback) shares with the transactions inside a call.
 
 use super::Image;
 
@@ -35,7 +35,7 @@ impl Plan {
     };
 }
 
-/// What remains to be undone after a call has returned.
+/// The changes that remain to be undone after a call has returned.
 #[derive(Debug, Default)]
 pub(in crate::service) enum Outcome {
     #[default]

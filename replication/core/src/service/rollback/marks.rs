@@ -1,4 +1,4 @@
-//! What `#[hovercraft::service]` calls wherever a method may change a plain field.
+//! The functions that `#[hovercraft::service]` calls wherever a method may change a plain field.
 //!
 //! A call that fails without any such *mark* needs no rebuild. The attribute doesn't know a field's
 //! type, so rustc decides: it prefers the inherent methods of [`Field`], which exist for the types

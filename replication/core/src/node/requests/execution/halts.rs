@@ -26,7 +26,7 @@ pub(super) struct Halts {
     ticks_halted: u32,
     /// The halt that the applier has been told how to leave, and the entry's skip at the time.
     resolved: Option<(Halt, Skip)>,
-    /// What the applier was told to skip, while the decision is still in the log.
+    /// The skips that the applier was given, while their decisions are still in the log.
     skipped: BTreeMap<LogIndex, Skip>,
     /// The committed skips that leaders have announced, ahead of the entries that decide them.
     expected: BTreeMap<LogIndex, Skip>,

@@ -68,7 +68,7 @@ pub(crate) struct Execution {
     last_timer_tick: LogIndex,
     /// The last index that an earlier process had stored.
     stored_at_start: LogIndex,
-    /// Whether the settings at `dispatched` name our build. Until then, we may lack verdicts on
+    /// Whether the settings at `dispatched` name our build. Until then, we may miss verdicts on
     /// entries that our build gets through, so nothing that depends on the state leaves the node.
     is_build_logged: bool,
     halts: Halts,
@@ -1001,7 +1001,7 @@ impl Execution {
         self.divergence
             .set_format(cx.raft.committed_settings().service.format());
         if self.is_verified() {
-            // Members that lack a verdict could otherwise outvote those that have obeyed it.
+            // Members without a verdict could otherwise outvote those that have obeyed it.
             let hashable = if self.is_build_logged {
                 self.dispatched
             } else {

@@ -84,7 +84,7 @@ impl Verdicts {
             None if member == self.me => applied,
             None => 0,
         };
-        // Nobody could fetch the state of a member that is about to replace it.
+        // No node could fetch the state of a member that is about to replace it.
         let has_executed = |member: &MemberId| {
             applied_by(*member) >= failed.index && self.execution_of(*member) != Execution::Diverged
         };
