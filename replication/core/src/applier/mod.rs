@@ -209,6 +209,21 @@ impl Applier {
         self
     }
 
+    /// Shows the node the method of the read that is next in `work`, and returns whether it may
+    /// start. The applier does that itself, so only a driver in virtual time needs to call this.
+    pub fn admit_read(&self, work: &Work) -> bool {
+        let method = match work {
+            Work::Query(read) => self.calls.tag_of(&read.body),
+            Work::Apply(committed) => match committed.operations().advance() {
+                Some(next) => self.calls.tag_of(&next.body),
+                None => return true,
+            },
+            _ => return true,
+        };
+        self.running_reads.set_method(method);
+        !self.running_reads.refuses(method)
+    }
+
     /// Keeps the service's tables on disk, in `store`.
     #[must_use]
     pub fn with_store(self, store: Arc<Store>) -> Self {

@@ -282,6 +282,7 @@ impl Process {
         drained: &mut DrainedOutputs,
     ) -> Output {
         // Every input ends with a poll, so this is up to date for the next one.
+        self.thread.admit_read(&self.applier);
         match self.thread.running_read() {
             Some(read) => self.node.running_reads().enter(read),
             None => self.node.running_reads().leave(),

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::applier::{Overlap, Queued, RunningReads, Tag, Work, WorkQueue};
+use hovercraft_core::applier::{Applier, Overlap, Queued, RunningReads, Tag, Work, WorkQueue};
 use hovercraft_core::log::entry::RequestHead;
 use r2p2::Instant;
 
@@ -24,6 +24,7 @@ pub(super) struct Pace {
     duration: Duration,
     /// Set if that is a client's read.
     read: Option<RequestHead>,
+    is_admitted: bool,
     has_slow_reads: bool,
 }
 
@@ -94,6 +95,7 @@ impl ServiceThread {
             service_time,
             duration,
             read: read_of(&work, me),
+            is_admitted: false,
             has_slow_reads,
         };
         self.queue.push(Queued {
@@ -116,6 +118,7 @@ impl ServiceThread {
                 Duration::ZERO
             };
             pace.read = read_of(work, me);
+            pace.is_admitted = false;
         }
     }
 
@@ -130,6 +133,20 @@ impl ServiceThread {
     /// The read whose time is passing. The applier gets it only at the end of that time.
     pub(super) fn running_read(&self) -> Option<&RequestHead> {
         self.queue.first()?.tag.as_ref()?.read.as_ref()
+    }
+
+    /// Lets the next operation skip its read time if it is a read that the node refuses to start.
+    pub(super) fn admit_read(&mut self, applier: &Applier) {
+        if let Some(Queued {
+            work,
+            tag: Some(pace),
+        }) = self.queue.first_mut()
+            && pace.read.is_some()
+            && !std::mem::replace(&mut pace.is_admitted, true)
+            && !applier.admit_read(work)
+        {
+            pace.read = None;
+        }
     }
 
     /// Lets the next operation take no time if it is a withdrawn read.
