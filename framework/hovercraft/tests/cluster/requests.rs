@@ -273,7 +273,7 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_published_implementati
 }
 
 #[test]
-fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
+fn a_write_that_panics_fails_and_the_group_continues() {
     for threads in [Threads::One, Threads::Two] {
         let cluster = Cluster::start(3, |config| {
             config.fan_out = FanOut::Unicast;
@@ -282,48 +282,23 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         let mut client = cluster.client();
         assert_eq!(number(client.call(b"add a 5")), 5);
 
-        let mut other = cluster.pipelined();
-        other.submit(b"panic now").unwrap();
-        let mut halted = None;
-        cluster.until(|| {
-            assert_eq!(other.wait(Duration::from_millis(10)).unwrap(), []);
-            halted = cluster
-                .statuses()
-                .iter()
-                .map(|status| status.halted)
-                .reduce(|a, b| if a == b { a } else { None });
-            halted.flatten().is_some()
-        });
-
-        let index = halted.flatten().unwrap();
-        let mut operator = Operator::connect(&cluster.options()).unwrap();
-        let refused = operator.skip(index - 1, GUARD).unwrap_err();
-        assert!(refused.to_string().contains("has executed it"), "{refused}");
-        operator.skip(index, GUARD).unwrap();
-        operator
-            .skip(index, GUARD)
-            .expect("a repeated command changes nothing");
-
-        let done = loop {
-            if let Some(done) = other.wait(Duration::from_millis(10)).unwrap().pop() {
-                break done;
-            }
-            cluster.guard();
-        };
-        assert_eq!(failure(done.result), (CallErrorKind::Skipped, Executed::No));
+        assert_eq!(
+            failure(client.call(b"panic now")),
+            (CallErrorKind::WriteFailed, Executed::No)
+        );
         assert_eq!(number(client.call(b"add a 1")), 6);
         cluster.converge();
     }
 }
 
 #[test]
-fn an_operation_is_not_skipped_if_a_follower_got_further_into_its_bundle() {
+fn a_call_stands_if_a_follower_got_further_into_its_bundle() {
     let has_started = AtomicBool::new(false);
     let service = move || Ledger {
         is_fixed: !has_started.swap(true, Ordering::Relaxed),
         ..Ledger::default()
     };
-    let mut cluster = Cluster::with_service(
+    let cluster = Cluster::with_service(
         3,
         |config| {
             config.fan_out = FanOut::Unicast;
@@ -338,25 +313,34 @@ fn an_operation_is_not_skipped_if_a_follower_got_further_into_its_bundle() {
     let mut client = cluster.pipelined();
     client.submit(b"panic unfixed").unwrap();
     client.submit(b"panic now").unwrap();
+    let mut results = Vec::new();
     cluster.until(|| {
-        client.wait(Duration::from_millis(10)).unwrap();
-        cluster
-            .statuses()
-            .iter()
-            .all(|status| status.halted.is_some())
+        let done = client.wait(Duration::from_millis(10)).unwrap();
+        results.extend(done.into_iter().map(|done| done.result));
+        results.len() == 2
     });
-    let positions = [0, 1, 2].map(|node| cluster.status(node).halted_position);
-    assert_eq!(positions, [1, 0, 0]);
+
+    results.sort_by_key(Result::is_ok);
+    assert_eq!(number(results.remove(1)), 1);
+    assert_eq!(failure(results.remove(0)).0, CallErrorKind::WriteFailed);
+    cluster.converge();
+}
+
+#[test]
+fn a_panic_in_a_state_machine_is_not_skipped_while_a_member_is_silent() {
+    let mut cluster = Cluster::start_unicast(3);
+    let mut operator = Operator::connect(&cluster.options()).unwrap();
+    operator.transfer(Some(NodeId(2)), GUARD).unwrap();
+    cluster.nodes[0] = None;
+
+    let mut client = cluster.pipelined();
+    client.submit(b"panic now").unwrap();
+    cluster.until(|| {
+        assert_eq!(client.wait(Duration::from_millis(10)).unwrap(), []);
+        (1..3).all(|node| cluster.status(node).halted.is_some())
+    });
 
     let index = cluster.status(1).halted.unwrap();
-    let refused = operator.skip(index, GUARD).unwrap_err().to_string();
-    assert!(
-        refused.contains("n1 has executed the operation"),
-        "{refused}"
-    );
-
-    // Silence is no proof that it hasn't.
-    cluster.nodes[0] = None;
     let refused = operator
         .skip(index, Duration::from_secs(3))
         .unwrap_err()

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_config::{ClusterConfig, FanOut, Threads};
-use hovercraft_control::admin::Operator;
-use hovercraft_core::admin::{AdminCommand, Operation};
 use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_runtime::client::{CallErrorKind, Class, Executed, PipelinedClient};
 
-use crate::harness::{Cluster, GUARD, counter, failure, number};
+use crate::harness::{Cluster, counter, failure, number};
 use crate::ledger::{Gate, Ledger};
 
 /// Partitions by the first letter of the second word. Requests for `a` are expensive.
@@ -82,7 +80,7 @@ fn a_slow_read_delays_neither_writes_nor_the_shutdown() {
 /// A periodic barrier can come at any time here, so we only check results. The simulator and the
 /// applier's tests cover which requests overtake others.
 #[test]
-fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
+fn workers_execute_long_requests_and_only_the_one_that_panics_fails() {
     for threads in [Threads::One, Threads::Two] {
         let adapt = |config: &mut ClusterConfig| {
             config.fan_out = FanOut::Unicast;
@@ -120,32 +118,13 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         cluster.until(|| counter(&cluster.status(0), "applier.requests_on_workers") > 0);
 
         pipelined.submit(b"panic a").unwrap();
-        cluster.until(|| {
-            assert_eq!(pipelined.wait(Duration::from_millis(10)).unwrap(), []);
-            cluster
-                .statuses()
-                .iter()
-                .all(|status| status.halted.is_some())
-        });
-
-        let index = cluster.status(0).halted.unwrap();
-        let mut operator = Operator::connect(&cluster.options()).unwrap();
-        let refused = operator.skip(index + 1, GUARD).unwrap_err();
-        assert!(
-            refused.to_string().contains("may have answered it"),
-            "{refused}"
-        );
-        cluster.until(|| {
-            skip_panic(&cluster, &mut operator);
-            cluster.status(0).applied >= index
-        });
         assert_eq!(
             failure(finish(&mut pipelined, 1).remove(0)),
-            (CallErrorKind::Skipped, Executed::No)
+            (CallErrorKind::WriteFailed, Executed::No)
         );
         assert_eq!(number(client.call(b"add a 1")), 201);
 
-        // The timer's tick lands among the additions. Skipping it must not lose any of them.
+        // The timer's tick lands among the additions. Its failure must not lose any of them.
         pipelined.submit(b"doom a").unwrap();
         let mut outcomes = Vec::new();
         for _ in 0..20 {
@@ -155,28 +134,9 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
 
         cluster.until(|| {
             outcomes.extend(pipelined.wait(Duration::from_millis(10)).unwrap());
-            skip_panic(&cluster, &mut operator);
-            let status = cluster.status(0);
-            status
-                .skipped
-                .get(1)
-                .is_some_and(|index| status.applied >= *index)
+            counter(&cluster.status(0), "applier.callbacks_failed") > 0
         });
         finish(&mut pipelined, 21 - outcomes.len());
         assert_eq!(number(client.call_as(Class::Read, b"get b")), 220);
-    }
-}
-
-/// Callers retry this, because a new leader may refuse or lose the decision.
-fn skip_panic<S>(cluster: &Cluster<S>, operator: &mut Operator) {
-    let status = cluster.status(0);
-    if let Some(index) = status.halted {
-        _ = operator.command(
-            &AdminCommand::Skip(Operation {
-                index,
-                position: status.halted_position,
-            }),
-            GUARD,
-        );
     }
 }

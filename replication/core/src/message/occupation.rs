@@ -4,7 +4,7 @@ use hovercraft_multicast::message::{Reader, Writer};
 
 use super::MessageError;
 
-/// The read that occupies a member's service. Members exchange this while any of them is stuck in a read.
+/// The read that occupies a member's service. Members exchange this while any of them is stuck.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Occupation {
     /// Whether the sender's service keeps up with the log.

@@ -49,7 +49,7 @@ pub struct Typed<S> {
     rollback: Option<Box<Rollback>>,
 }
 
-/// The data that a migration carries over besides the state, whose tables report to that [`Rollback`].
+/// The parts that survive a migration, besides the state whose tables report to the [`Rollback`].
 pub(super) type Companions = (IdempotencyKeys, Option<Box<Rollback>>);
 
 /// How the active version relates to the one this binary implements.

@@ -93,8 +93,8 @@ fn every_node_counts_a_write_and_only_the_replier_counts_a_read() {
             log(&mut applier, replier, encode(&request)).unwrap();
         }
     }
-    assert_eq!(counted(&applier, "Open"), [6, 3, 2, 1]);
-    assert_eq!(counted(&applier, "Export"), [1, 0, 1, 0]);
+    assert_eq!(counted(&applier, "Open"), [6, 3, 2, 1, 0, 0]);
+    assert_eq!(counted(&applier, "Export"), [1, 0, 1, 0, 0, 0]);
     assert_eq!(applier.take_failed_call(), None, "an `Err` is no failure");
 }
 
@@ -124,7 +124,7 @@ fn direct_and_local_reads_are_counted() {
     ] {
         applier.handle(work, &mut |_, _| ()).unwrap();
     }
-    assert_eq!(counted(&applier, "Export"), [2, 0, 2, 0]);
+    assert_eq!(counted(&applier, "Export"), [2, 0, 2, 0, 0, 0]);
 }
 
 #[test]
@@ -144,7 +144,8 @@ fn a_failed_call_names_its_method_and_key_on_the_replier() {
         assert_eq!(applier.methods()[call.method()].name(), name);
         assert_eq!(call.failure(), Some(failure));
         assert_eq!(call.key().to_string(), "77");
-        assert_eq!(counted(&applier, name), [1, 1, 1, 1]);
+        let panics = u64::from(failure == CallFailure::Panicked);
+        assert_eq!(counted(&applier, name), [1, 1, 1, 1, panics, 0]);
     }
 
     log(&mut applier, 2, unknown).unwrap();

@@ -80,7 +80,7 @@ fn a_panic_in_query_is_an_error_reply() {
     assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
     assert_eq!(
         reply.body,
-        b"the service panicked in a query: asked for: read panic"
+        b"the service panicked in a query: the node's log has the details"
     );
 
     let (_, packets) = group.execute(2, None, "read panic");

@@ -92,8 +92,8 @@ fn a_read_on_a_view_is_counted_once_when_it_finishes() {
 
     node.finish();
     node.finish();
-    assert_eq!(counted(&node.applier, "Fail"), [1, 1, 1, 1]);
-    assert_eq!(counted(&node.applier, "Count"), [1, 0, 1, 0]);
+    assert_eq!(counted(&node.applier, "Fail"), [1, 1, 1, 1, 1, 0]);
+    assert_eq!(counted(&node.applier, "Count"), [1, 0, 1, 0, 0, 0]);
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn only_independent_requests_overtake_a_long_write() {
     assert_eq!(node.applier.take_digest().unwrap().index, 3);
     assert_eq!(node.answers, ["xy", "ab", "abc"]);
     assert!(node.applier.applied() == 3 && node.applier.is_idle());
-    assert_eq!(counted(&node.applier, "request"), [3, 0, 3, 0]);
+    assert_eq!(counted(&node.applier, "request"), [3, 0, 3, 0, 0, 0]);
 }
 
 #[test]

@@ -104,7 +104,9 @@ impl Rollback {
         if self.base.is_none() {
             self.take_base(service);
         }
-        let audited = audit::is_enabled().then(|| Image::of(service));
+        // A callback can't return `Err`.
+        let is_audited = audit::is_enabled() && matches!(call, Call::Write(_));
+        let audited = is_audited.then(|| Image::of(service));
 
         let room = context.effects().timers.room();
         let undo_log = UndoLog::begin();

@@ -178,7 +178,7 @@ fn harmless_attributes_and_ordinary_crates_pass() {
             port: u16,
         },
         Others(
-            std::collections::HashSet<u32>,
+            std::collections::BTreeSet<u32>,
             std::ffi::OsString,
             std::time::SystemTime,
             std::ops::Bound<f64>,
