@@ -713,11 +713,12 @@ impl<'a, E> Context<'a, E> {
             return self.restoring_transaction(state, method);
         }
 
+        let audited = audit::is_enabled().then(|| Image::of(state).ok().map(Box::new));
         let result = method(state, self);
         let outcome = &mut self.effects.scratch.attempt.outcome;
         // With a transaction that isn't restored yet, the method may have failed for that reason.
         if result.is_err() && !matches!(outcome, Outcome::NeedsImages) {
-            *outcome = Outcome::Failed;
+            *outcome = Outcome::Failed(audited.flatten());
         }
         result
     }

@@ -40,8 +40,8 @@ impl Plan {
 pub(in crate::service) enum Outcome {
     #[default]
     Done,
-    /// The method has returned `Err`.
-    Failed,
+    /// The method has returned `Err`. During an audit, this has the state from before.
+    Failed(Option<Box<Image>>),
     /// The call went on after a transaction that it could have restored from an image.
     NeedsImages,
     /// A transaction has failed that can't decode its state.

@@ -104,9 +104,6 @@ impl Rollback {
         if self.base.is_none() {
             self.take_base(service);
         }
-        // A callback can't return `Err`.
-        let is_audited = audit::is_enabled() && matches!(call, Call::Write(_));
-        let audited = is_audited.then(|| Image::of(service));
 
         let room = context.effects().timers.room();
         let undo_log = UndoLog::begin();
@@ -140,7 +137,7 @@ impl Rollback {
                     }
                 }
             }
-            (Ok(()), Outcome::Failed) => {
+            (Ok(()), Outcome::Failed(audited)) => {
                 self.is_broken = true;
                 undo_log.undo();
                 context.undo_effects(start);
@@ -150,7 +147,7 @@ impl Rollback {
                 }
                 self.is_broken = false;
 
-                if audited.is_some_and(|before| before != Image::of(service)) {
+                if audited.is_some_and(|before| Ok(*before) != Image::of(service)) {
                     audit::report(Mistake::NotUndone);
                 }
             }
@@ -200,7 +197,7 @@ impl Rollback {
                     self.discard_base();
                     return;
                 }
-                Ok(Outcome::Failed) | Err(_) => None,
+                Ok(Outcome::Failed(_)) | Err(_) => None,
             };
 
             self.is_broken = true;
