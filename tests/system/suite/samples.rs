@@ -386,8 +386,10 @@ fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
 #[test]
 fn the_datagrams_of_every_release_keep_their_meaning() {
     let mut messages = BTreeMap::new();
-    for release in releases() {
-        let file = release.join("datagrams.txt");
+    let released = releases().into_iter();
+    let released = released.map(|release| (release.join("datagrams.txt"), release));
+    let unreleased = root().join("tests/fixtures/samples/unreleased-datagrams.txt");
+    for (file, release) in released.chain([(unreleased, releases().remove(0))]) {
         let scratch = unpack(&release.join("cluster.tar.gz"));
         let mut described = String::new();
         for line in read(&file).lines() {

@@ -22,11 +22,12 @@ const CLOCK_SKEW_MAX_S: f64 = 2.0;
 
 /// Name of the overload finding.
 pub const OVERLOADED: &str = "Overloaded";
-const IMPLIED_BY_OUTAGE: [&str; 7] = [
+const IMPLIED_BY_OUTAGE: [&str; 8] = [
     "NodeDown",
     "NodeWaiting",
     "NodeBehind",
     "ServiceHalted",
+    "ServicePanicked",
     "LeaderFlapping",
     "OperationsSlow",
     OVERLOADED,
@@ -67,6 +68,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     }
 
     let rules = [
+        check_failed_calls,
         check_leader_changes,
         check_overload,
         check_slow_operations,
@@ -226,6 +228,16 @@ fn check_divergence(node: &Activity) -> Option<Finding> {
     let what = format!("{what}. {}", difference.summary());
     let todo = format!("{}.{next_step}", difference.remedy());
     Some(severity.of("ReplicaDiverged", what).todo(todo))
+}
+
+fn check_failed_calls(interval: &Interval) -> Option<Finding> {
+    let count = |node: &Activity| {
+        node.increase("applier.writes_failed") + node.increase("applier.callbacks_failed")
+    };
+    let failed = interval.nodes.iter().map(count).max()?;
+    let what = format!("{} panicked, hung or crashed", pluralize(failed, "call"));
+    let todo = "The nodes' logs name the method. Roll out a build that fixes it.";
+    (failed > 0).then(|| Warning.of("ServicePanicked", what).todo(todo))
 }
 
 fn check_halt(node: &Activity) -> Option<Finding> {

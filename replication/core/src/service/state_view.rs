@@ -72,16 +72,21 @@ pub(super) fn encode_plain_fields<S: Service>(
     older: Option<&Arc<OlderVersion>>,
 ) -> Option<Vec<u8>> {
     // With a flaw, such as a hash map, equal states may have different bytes.
-    if Schemas::traced::<S>().ok()?.flaw.is_some() || service.state_hash().is_some() {
+    let traced = Schemas::traced::<S>().ok()?;
+    if traced.flaw.is_some() || service.state_hash().is_some() {
         return None;
     }
+
+    // A state that loses a value in its encoding has no hash, or the build that fixes the type would
+    // stop at its replay.
+    let encoding = Encoding::guarded(older.is_none().then(|| traced.schemas.state()));
 
     // In this scope, every table is written as the same number.
     let mut encoded = None;
     scope::inspect(|| {
         let result = match older {
-            Some(it) => encode_older(service, &it.state, NewVariants::Kept, Encoding::VERBATIM),
-            None => Encoding::VERBATIM.encode_with_capacity(service, 4096),
+            Some(it) => encode_older(service, &it.state, NewVariants::Kept, encoding),
+            None => encoding.encode_with_capacity(service, 4096),
         };
         result.map(|bytes| encoded = Some(bytes))
     });
