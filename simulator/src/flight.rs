@@ -14,7 +14,7 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 ///
 /// A datagram with a flipped bit is `garbage`, whatever it looks like. `protector` covers the
 /// encryption layer's challenges and proofs, and the packets it retransmits after a proof.
-pub const KINDS: [(&str, &[u8]); 42] = [
+pub const KINDS: [(&str, &[u8]); 44] = [
     ("request", &[]),
     ("response", &[]),
     ("event", &[]),
@@ -53,7 +53,9 @@ pub const KINDS: [(&str, &[u8]); 42] = [
     ("probe", &[30, 31]),
     ("deaf", &[40]),
     ("slow_service", &[41]),
+    ("execution_report", &[42]),
     ("occupation", &[43]),
+    ("stands", &[44]),
     ("protector", &[]),
     ("fragment", &[]),
     ("garbage", &[]),

@@ -694,6 +694,10 @@ impl Checkers {
 
         self.session_model
             .check_applied(sessions.limits(), operation_id, (entry, body), effect)?;
+        // The reply to a failed write is cached only at the end of its entry.
+        if applier.has_failed_calls() {
+            return Ok(());
+        }
         self.session_model.compare(operation_id, entry, sessions)
     }
 

@@ -99,6 +99,7 @@ impl ProcessCheckers {
     ) -> Result {
         self.statements.on_receive(node, envelope, message);
         self.restart.on_receive(now, node, envelope, message);
+        self.proposals.on_receive(envelope, message);
 
         let ignored_before = ignored_message_count(node);
         let commit_before = node.consensus().commit();

@@ -2,7 +2,7 @@
 //!
 //! See docs/internals/protocol/normal-case.md#order-and-replier.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_core::log::entry::{Entry, EntryKind};
@@ -24,8 +24,9 @@ pub struct Proposals {
     supported: (u32, Format),
     elected_at: Instant,
     followers: BTreeMap<MemberId, Follower>,
-    /// What each follower last said about its execution in this term.
-    executions: BTreeMap<MemberId, Execution>,
+    /// The halts and divergences that followers have reported since the election.
+    halted: BTreeSet<(LogIndex, MemberId)>,
+    diverged: BTreeSet<MemberId>,
     is_commanded: bool,
     /// The count of the last tick in this term that could fire timers.
     timers_max: u16,
@@ -49,7 +50,8 @@ impl Proposals {
             supported: (config.service.version(), config.service.own().format()),
             elected_at: Instant::ZERO,
             followers: BTreeMap::new(),
-            executions: BTreeMap::new(),
+            halted: BTreeSet::new(),
+            diverged: BTreeSet::new(),
             is_commanded: false,
             timers_max: 0,
         }
@@ -59,7 +61,8 @@ impl Proposals {
     pub fn on_elected(&mut self, now: Instant) {
         self.elected_at = now;
         self.followers.clear();
-        self.executions.clear();
+        self.halted.clear();
+        self.diverged.clear();
         self.timers_max = 0;
     }
 
@@ -68,11 +71,20 @@ impl Proposals {
         self.is_commanded = is_commanded;
     }
 
+    /// Records a report before the node gets it, because a verdict may follow at once.
+    pub fn on_receive(&mut self, envelope: &Envelope, message: &Message) {
+        let Message::ExecutionReport(report) = message else {
+            return;
+        };
+        match report.execution {
+            Execution::Halted(failed) => _ = self.halted.insert((failed.index, envelope.from)),
+            Execution::Diverged => _ = self.diverged.insert(envelope.from),
+            Execution::Running => {}
+        }
+    }
+
     /// Records a follower's acknowledgement from the current term.
     pub fn on_accepted(&mut self, now: Instant, envelope: &Envelope, message: &Message) {
-        if let Message::ExecutionReport(report) = message {
-            self.executions.insert(envelope.from, report.execution);
-        }
         if !matches!(message, Message::AppendAck(_) | Message::Installed(_)) {
             return;
         }
@@ -269,11 +281,12 @@ impl Proposals {
         let replier = raft.log().get(index).map(|record| record.entry.replier);
         let agrees = |id: MemberId| {
             let applied = self.followers.get(&id).map(|follower| follower.applied);
-            match self.executions.get(&id) {
-                Some(Execution::Halted(failed)) if failed.index == index => true,
-                Some(Execution::Diverged) => true,
-                _ if Some(id.node()) == replier || applied >= Some(index) => false,
-                _ => verdict.contains(Skip::PRESUMED) || applied.is_some_and(|it| it + 1 < index),
+            if self.halted.contains(&(index, id)) || self.diverged.contains(&id) {
+                true
+            } else if Some(id.node()) == replier || applied >= Some(index) {
+                false
+            } else {
+                verdict.contains(Skip::PRESUMED) || applied.is_some_and(|it| it + 1 < index)
             }
         };
         let mut members = raft.membership().members.keys();
@@ -284,8 +297,8 @@ impl Proposals {
                     (docs/internals/protocol/panics.md#the-verdict)";
         require(holds, node, rule, || {
             format!(
-                "dropped {verdict:?} of entry {index}; followers: {:?}; reports: {:?}",
-                self.followers, self.executions
+                "dropped {verdict:?} of entry {index}; followers: {:?}; halts: {:?}",
+                self.followers, self.halted
             )
         })
     }

@@ -167,6 +167,11 @@ fn nothing_is_presumed_of_a_member_with_another_build_until_the_operator_decides
 
     s.client(0).begin(Trip(1));
     assert_undecided(&mut s);
+    s.repeat("the member is removed", |world| {
+        world.cluster_mut().remove(other).map(Some)
+    });
+    assert_undecided(&mut s);
+
     let index = until_all_halt(&mut s);
     s.repeat("the skip is accepted", |world| {
         world
@@ -222,7 +227,7 @@ fn a_fixed_build_is_rolled_out_while_a_client_keeps_retrying() {
     }
 }
 
-/// The second time, the member also saves and reloads the state that lacks the verdict.
+/// The second time, the member is also asked to save that state, and restarts again.
 #[test]
 fn a_member_that_restarts_with_a_fixed_build_before_the_verdict_shows_no_result() {
     for takes_snapshot in [false, true] {
