@@ -281,12 +281,14 @@ impl Proposals {
         let replier = raft.log().get(index).map(|record| record.entry.replier);
         let agrees = |id: MemberId| {
             let applied = self.followers.get(&id).map(|follower| follower.applied);
+            let is_behind = applied.is_some_and(|it| it + 1 < index);
+            let is_presumed = verdict.contains(Skip::PRESUMED) && applied < Some(index);
             if self.halted.contains(&(index, id)) || self.diverged.contains(&id) {
                 true
-            } else if Some(id.node()) == replier || applied >= Some(index) {
-                false
+            } else if Some(id.node()) == replier {
+                is_behind && is_presumed
             } else {
-                verdict.contains(Skip::PRESUMED) || applied.is_some_and(|it| it + 1 < index)
+                is_behind || is_presumed
             }
         };
         let mut members = raft.membership().members.keys();

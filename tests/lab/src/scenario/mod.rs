@@ -58,7 +58,7 @@ use rand::rngs::SmallRng;
 
 pub use actor::{ClientHandle, Operation};
 use rule::Action;
-pub use rule::Rule;
+pub use rule::{Rule, has_settings_entry};
 
 use simulator::registers::Request;
 use simulator::streams::stream;

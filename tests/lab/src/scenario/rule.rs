@@ -5,7 +5,10 @@ use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use hovercraft_core::log::entry::EntryKind;
+use hovercraft_core::message::Message;
 use r2p2::Address;
+use simulator::flight::message;
 
 use simulator::flight::{Flight, Party};
 use simulator::world::{
@@ -172,6 +175,15 @@ impl Shared {
         }
         self.action != Action::Count
     }
+}
+
+/// Whether a datagram is an Append with a settings entry, such as a verdict.
+pub fn has_settings_entry(flight: &Flight<'_>) -> bool {
+    let Some((_, Message::Append(append))) = message(flight.packet) else {
+        return false;
+    };
+    let mut entries = append.entries.0.iter();
+    entries.any(|it| it.entry.kind == EntryKind::Settings)
 }
 
 fn address(party: Party, internal: bool) -> Address {

@@ -25,7 +25,7 @@ use simulator::world::DiskConfig;
 use simulator::{Party, World, WorldConfig, bundles};
 
 use crate::diary::{Answer, End, FIXED, Kind, Pages, Request, hanging};
-use crate::scenario::{Operation, Rule, Scenario};
+use crate::scenario::{Operation, Rule, Scenario, has_settings_entry};
 
 /// Fraction of runs that include this phase.
 const SHARE: f64 = 0.12;
@@ -445,6 +445,10 @@ impl Phase<'_> {
             self.rules.push(rule);
         }
 
+        let are_reports_late = self.world.chance(0.6);
+        let reports = self.world.lose("execution_report");
+        let reports = reports.which(move |_| are_reports_late);
+
         self.last_note += 1;
         let note = self.last_note;
         self.submit(0, if hangs { Request::Risk } else { Request::Trip }(note));
@@ -458,21 +462,30 @@ impl Phase<'_> {
             })
         });
 
+        // After a restart, it takes an Append to tell the node that the write is committed.
+        let appends = self.world.hold("append").to(victim);
+        let appends = appends.which(move |it| are_reports_late && !has_settings_entry(it));
+        if are_reports_late {
+            self.last_note += 1;
+            self.submit(1, Request::Note(self.last_note));
+            self.world.run_for(5 * MS);
+        }
+        self.world.stop(&reports);
+
         match self.world.rng().random_range(0..4) {
             // It's presumed to fail too.
             0 => {
+                self.world.release(&appends);
                 self.world.network_mut().isolate(victim, &[]);
                 self.pass(SILENCE)
             }
             // It comes back with another result, before it has the verdict.
             1 | 2 if self.options.is_durable => {
                 let rule = self.world.lose("append").to(victim);
-                self.rules.push(rule);
+                self.rules.push(rule.which(has_settings_entry));
                 let delay = self.world.between(Duration::ZERO..=8 * MS);
                 self.world.run_for(delay);
                 if hangs {
-                    self.world
-                        .stop(&self.rules.pop().expect("it was just added"));
                     self.set_hangs(victim, true);
                     self.restart(victim);
                 } else if self.options.fixes {
@@ -480,10 +493,13 @@ impl Phase<'_> {
                 } else {
                     self.restart(victim);
                 }
+                self.world.run_for(10 * MS);
+                self.world.release(&appends);
                 self.pass_up_to(SILENCE)
             }
             // The verdict may be lost with its leader.
             _ => {
+                self.world.release(&appends);
                 let delay = self.world.between(Duration::ZERO..=MS);
                 self.world.run_for(delay);
                 if let Some(leader) = self.world.leader() {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use hovercraft::testing::Harness;
 use hovercraft::{ClientId, Context, SessionEnd, Table, client_key_of};
 use serde::{Deserialize, Serialize};
 use simulator::check::{Check, Valuewise};
@@ -183,32 +182,11 @@ fn the_summary_names_a_method_that_never_succeeded() {
 }
 
 #[test]
-fn a_walk_fails_a_method_that_changes_a_field_and_returns_err() {
+fn a_method_may_change_a_field_or_replace_a_table_before_it_returns_err() {
     for mistake in [
         Mistake::CountsBeforeFailing,
         Mistake::ReplacesTableBeforeFailing,
     ] {
-        let failure = jobs(mistake).walks(20).find(0).expect("the audit finds it");
-        let text = failure.verdict.to_string();
-        assert!(
-            text.contains("`submit` returned `Err` after changing a field")
-                && !text.contains("transaction"),
-            "{text}"
-        );
-        assert_eq!(failure.calls.len(), 1, "{failure}");
+        assert!(jobs(mistake).walks(20).find(0).is_none());
     }
-}
-
-#[test]
-#[should_panic(expected = "`submit` returned `Err` after changing a field")]
-fn the_harness_fails_a_method_that_changes_a_field_and_returns_err() {
-    let harness = Harness::new(|| new_jobs(Mistake::CountsBeforeFailing));
-    _ = JobsClient::from(harness).submit(1);
-}
-
-#[test]
-#[should_panic(expected = "`submit` returned `Err` after changing a field")]
-fn the_harness_fails_a_method_that_replaces_a_table_and_returns_err() {
-    let harness = Harness::new(|| new_jobs(Mistake::ReplacesTableBeforeFailing));
-    _ = JobsClient::from(harness).idempotent("job-1").submit(1);
 }

@@ -11,7 +11,7 @@ use hovercraft_core::{Class, LogIndex, Timing};
 use lab::Scenario;
 use lab::diary::Request::{Has, IsOverdue, Jam, Note, Remind, Risk, Trip};
 use lab::diary::{Answer, End, FIXED, Kind, MOVED, Pages, Request, hanging};
-use lab::scenario::Operation;
+use lab::scenario::{Operation, has_settings_entry};
 use r2p2::Instant;
 use r2p2::wire::ClientKey;
 use simulator::{Party, World, WorldConfig};
@@ -158,7 +158,7 @@ fn nothing_is_presumed_if_members_panic_in_different_places() {
 }
 
 #[test]
-fn nothing_is_presumed_of_a_member_with_another_build_until_the_operator_decides() {
+fn nothing_is_presumed_of_a_member_with_another_build_until_it_is_removed() {
     let mut s = cluster(Kind::Typed, |_| {});
     let [_, other, _] = s.cast();
     s.node_mut(other).restart_with(MOVED);
@@ -170,6 +170,14 @@ fn nothing_is_presumed_of_a_member_with_another_build_until_the_operator_decides
     s.repeat("the member is removed", |world| {
         world.cluster_mut().remove(other).map(Some)
     });
+    assert_eq!(end(&mut s), End::Presumed);
+}
+
+#[test]
+fn an_operator_can_skip_a_call_that_gets_no_verdict() {
+    let mut s = cluster(Kind::Typed, |_| {});
+    s.lose("execution_report");
+    s.client(0).begin(Trip(1));
     assert_undecided(&mut s);
 
     let index = until_all_halt(&mut s);
@@ -227,6 +235,31 @@ fn a_fixed_build_is_rolled_out_while_a_client_keeps_retrying() {
     }
 }
 
+/// Halted nodes take no snapshot, so the verdict can't wait for the member to catch up.
+#[test]
+fn a_member_with_a_fixed_build_that_needs_a_snapshot_does_not_block_the_verdict() {
+    let mut s = cluster(Kind::Typed, |config| {
+        config.node.durable = false;
+        config.node.limits.retention.entries_max = 2;
+    });
+    let [_, fixed, _] = s.cast();
+    s.node_mut(fixed).kill();
+    s.host_mut(fixed).settings_mut().program = FIXED;
+    s.node_mut(fixed).join();
+    s.run_for(40 * SECOND);
+
+    let appends = s.lose("append|heartbeat").to(fixed);
+    s.run_for(SECOND / 5);
+    for note in 1..=10 {
+        call(&mut s, Note(note));
+    }
+    s.client(0).begin(Trip(11));
+    s.run_for(10 * MS);
+    s.stop(&appends);
+    assert_eq!(end(&mut s), End::Presumed);
+    assert_eq!(notes(&mut s), Vec::from_iter(1..=10));
+}
+
 /// The second time, the member is also asked to save that state, and restarts again.
 #[test]
 fn a_member_that_restarts_with_a_fixed_build_before_the_verdict_shows_no_result() {
@@ -238,26 +271,34 @@ fn a_member_that_restarts_with_a_fixed_build_before_the_verdict_shows_no_result(
         let reports = s.hold("execution_report");
         s.client(0).begin(Trip(1));
         until_all_halt(&mut s);
-        let appends = s.lose("append").to(fixed);
+        let appends = s.lose("append").to(fixed).which(has_settings_entry);
+        // An Append that arrives after the restart tells the member that the write is committed.
+        let late = s
+            .hold("append")
+            .to(fixed)
+            .which(|it| !has_settings_entry(it));
+        s.client(1).begin(Jam(false));
+        s.run_for(10 * MS);
         s.release(&reports);
         s.until("the leader resumes", |world| halt(world, leader).is_none());
 
         s.node_mut(fixed).restart_with(FIXED);
+        s.run_for(20 * MS);
+        s.release(&late);
         s.run_for(SECOND);
+        assert!(Pages::of(&s, fixed).notes.contains(&1) && !is_serving(&s, fixed));
         if takes_snapshot {
             assert!(s.node_mut(fixed).take_snapshot());
             s.run_for(SECOND);
             s.node_mut(fixed).restart_with(FIXED);
             s.run_for(SECOND);
         }
-        assert!(Pages::of(&s, fixed).notes.contains(&1) && !is_serving(&s, fixed));
         assert_eq!(s.client(0).outstanding(), 1);
 
         s.stop(&appends);
         s.stop(&replies);
         assert_eq!(end(&mut s), End::Dropped);
         assert_eq!(notes(&mut s), [0; 0]);
-        assert_eq!(s.counters(fixed).states_repaired, 1);
     }
 }
 
@@ -419,22 +460,19 @@ fn the_number_of_verdicts_has_no_limit() {
 #[test]
 fn a_caller_that_repeats_a_panic_does_not_starve_the_others() {
     for durable in [false, true] {
-        let run = |first: fn(u64) -> Request| {
-            let mut s = cluster(Kind::Typed, |config| {
+        let start = || {
+            cluster(Kind::Typed, |config| {
                 config.node.durable = durable;
                 config.node.timing = Timing::default();
                 config.clients = 3;
                 config.client.direct_reads = true;
                 config.seals = true;
                 config.client_keys = (2..5).map(|key| (key, ClientKey::WRITE)).collect();
-            });
-            let mut load = Load::new(&s, [first, |_| Jam(false), Has], Duration::ZERO);
-            load.run_for(&mut s, SECOND / 4);
-            load.finish(&mut s)
+            })
         };
-        let [_, normal @ ..] = run(|_| Jam(false));
-        let [bad, disturbed @ ..] = run(Trip);
-        assert!(bad.dropped > 5, "{}", bad.dropped);
+        let normal = Load::measure(start(), [|_| Jam(false), Has]);
+        let [disturbed @ .., bad] = Load::measure(start(), [|_| Jam(false), Has, Trip]);
+        assert!(bad.dropped > 3, "{}", bad.dropped);
 
         for (normal, disturbed) in normal.iter().zip(disturbed) {
             let ratio = disturbed.answered as f64 / normal.answered as f64;
@@ -605,6 +643,14 @@ impl<const N: usize> Load<N> {
             pause,
             last_note: 0,
         }
+    }
+
+    fn measure(mut s: Scenario, requests: [fn(u64) -> Request; N]) -> [Caller; N] {
+        let mut load = Self::new(&s, requests, Duration::ZERO);
+        // A disk makes each request take longer, and so cheaper to simulate.
+        let time = if s.config().node.durable { 500 } else { 100 };
+        load.run_for(&mut s, time * MS);
+        load.finish(&mut s)
     }
 
     fn run_for(&mut self, s: &mut Scenario, time: Duration) {

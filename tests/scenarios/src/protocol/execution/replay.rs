@@ -271,6 +271,9 @@ fn nodes_that_accept_one_after_the_other_end_with_equal_states() {
     let index = c.write(CHANGED);
     for id in c.all() {
         c.restart(id, 2, Some(index));
+        c.s.run_for(SECOND);
+        // A node hashes each index only once, so a repaired state needs another entry.
+        c.write(1);
         c.until_healthy();
     }
     c.write(CHANGED);
@@ -325,11 +328,12 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
 fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
     let mut c = Cluster::new(3, |_| {});
     let [_, upgraded, _] = c.s.cast();
-    let equal_at = c.write(1);
+    c.write(1);
 
     c.s.host_mut(upgraded).settings_mut().program = 1;
     c.restart(upgraded, 2, None);
     c.until_healthy();
+    let equal_at = c.s.last(upgraded);
     c.write(CHANGED);
 
     let difference = status(&c.s, upgraded)

@@ -88,9 +88,12 @@ impl Verdicts {
         let has_executed = |member: &MemberId| {
             applied_by(*member) >= failed.index && self.execution_of(*member) != Execution::Diverged
         };
+        // The settings may still list a verdict that has been compacted.
+        let listed = raft.settings().skipped.get(&failed.index).copied();
+        let verdict = listed.unwrap_or_else(|| raft.log().skip_at(failed.index, LogIndex::MAX));
         // Until we've committed an entry, an earlier leader's verdict could still take effect.
         raft.has_committed_in_term()
-            && failed.verdict == raft.log().skip_at(failed.index, LogIndex::MAX)
+            && failed.verdict == verdict
             && raft.membership().members.keys().any(has_executed)
     }
 
@@ -119,10 +122,10 @@ impl Verdicts {
 
         let mut failures = Vec::new();
         let mut failed_builds = Vec::new();
-        let mut diverged_builds = Vec::new();
+        let mut stateless_builds = Vec::new();
         let mut accounted_for = Vec::new();
         let has_waited = now.since(since) >= SILENCE;
-        let (mut has_silent, mut has_lagging) = (false, false);
+        let (mut has_silent, mut has_lagging, mut has_stateless) = (false, false, false);
         // An operator may have removed a member that we were waiting for.
         let mut former = log.membership_at(index).members.keys();
         let mut is_presumed = earlier.contains(Skip::PRESUMED)
@@ -131,14 +134,16 @@ impl Verdicts {
             let follower = followers.get(member);
             let applied = follower.map_or(0, |it| it.reported().applied());
             let build = self.reports.get(&member).map(|it| it.report.build);
+            let is_left_behind = follower.is_some_and(|it| it.awaits_snapshot(now, SILENCE));
             match self.execution_of(member) {
                 Execution::Halted(failed) if (failed.index, failed.verdict) == (index, earlier) => {
                     failures.push(failed);
                     failed_builds.extend(build);
                 }
                 // It may need a snapshot that no member can take before the verdict.
-                Execution::Diverged => {
-                    diverged_builds.extend(build);
+                execution if execution == Execution::Diverged || is_left_behind => {
+                    has_stateless = true;
+                    stateless_builds.extend(build);
                     is_presumed |= applied >= index || member.node() == replier;
                 }
                 _ if applied >= index && !mutated!(MajorityDropsCall) => return None,
@@ -175,22 +180,24 @@ impl Verdicts {
             failures.iter().filter(|it| !it.was_stored).count() == membership.members.len();
         let untried = log.builds_since(index);
         let untried = Vec::from_iter(untried.filter(|build| !failed_builds.contains(build)));
-        let has_other_build =
-            !is_first_try && untried.iter().any(|build| !diverged_builds.contains(build));
+        let has_other_build = !is_first_try
+            && untried
+                .iter()
+                .any(|build| !stateless_builds.contains(build));
         // Time and memory differ between nodes, so only a panic says anything about the others.
         let is_given_up = failures.iter().any(|it| it.is_given_up);
         let is_same_panic = log.settings_at(index).service.is_typed()
             && own.location != 0
             && failures.iter().all(|it| it.location == own.location);
 
-        // A member that is repaired or restarted just now could execute the call and reply before
+        // A member that gets a state or restarts just now could execute the call and reply before
         // it has the verdict.
-        let may_succeed = !untried.is_empty() || (is_given_up && !diverged_builds.is_empty());
+        let may_succeed = !untried.is_empty() || (is_given_up && has_stateless);
 
         let is_unsafe = !membership.is_quorum(|member| accounted_for.contains(&member))
             || !calls.contains(earlier.calls())
             || calls == earlier.calls()
-            || (may_succeed && !diverged_builds.is_empty() && !has_waited)
+            || (may_succeed && has_stateless && !has_waited)
             || (failures.iter().any(|it| it.may_have_finished) && !mutated!(FinishedCallDropped))
             || (guard!("verdict-despite-other-build", has_other_build)
                 && !mutated!(BuildsNotLogged))

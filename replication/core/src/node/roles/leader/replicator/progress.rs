@@ -104,6 +104,11 @@ impl FollowerProgress {
         &self.reported
     }
 
+    /// Whether it needs a snapshot to catch up, and has answered within `timeout`.
+    pub(crate) fn awaits_snapshot(&self, now: Instant, timeout: Duration) -> bool {
+        self.needs_snapshot && self.was_heard_within(now, timeout)
+    }
+
     pub(super) fn matched(&self) -> LogIndex {
         self.matched
     }

@@ -40,7 +40,13 @@ impl SnapshotFloor {
             log.settings_at(self.applied).version_since
         };
 
-        let base = log.first() - 1;
+        // Halted nodes only have their old snapshots, from which the WAL has to continue.
+        let first = if self.is_halted {
+            log.oldest()
+        } else {
+            log.first()
+        };
+        let base = first - 1;
         let retained_after = held.map_or(base, |held| held.min(base));
         last_upgrade.max(retained_after)
     }
