@@ -16,6 +16,10 @@ const WAIT_MAX: Duration = Duration::from_millis(400);
 /// ticks to resign (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 const WAIT_TICKS_MAX: u32 = 125;
 
+/// How long a leader holds back a caller whose call has failed
+/// (docs/internals/protocol/panics.md#starvation).
+const THROTTLE_MAX: Duration = Duration::from_secs(5);
+
 #[derive(Debug, Default)]
 pub(super) struct StableLeader {
     leader: Option<(u16, Term)>,
@@ -40,7 +44,9 @@ impl StableLeader {
 
         let oldest = node.unordered().in_arrival_order().next()?;
         let waited = now.since(oldest.inserted_at.max(self.since));
-        if waited < WAIT_MAX.max(tick * WAIT_TICKS_MAX) {
+        let may_throttle = node.counters().requests_throttled > 0;
+        let penalty = THROTTLE_MAX * u32::from(may_throttle);
+        if waited < WAIT_MAX.max(tick * WAIT_TICKS_MAX) + penalty {
             return None;
         }
         Some(format!(

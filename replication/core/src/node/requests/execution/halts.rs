@@ -63,8 +63,8 @@ impl Halts {
         })
     }
 
-    /// Returns the committed skip if it gets us past `halt`, which then counts as resolved.
-    pub(super) fn take_resolution(&mut self, halt: Halt, raft: &Consensus) -> Option<Skip> {
+    /// Returns the committed skip if it gets us past `halt`.
+    pub(super) fn resolution(&self, halt: Halt, raft: &Consensus) -> Option<Skip> {
         let skip = committed_skip(halt.index, raft);
         let helps = match halt.failure {
             // The state already rests on the failure of exactly these calls.
@@ -72,10 +72,12 @@ impl Halts {
             // If we already skipped these parts, another call of the entry caused the panic.
             _ => skip != Skip::default() && self.skipped.get(&halt.index) != Some(&skip),
         };
-        if !helps {
-            return None;
-        }
+        helps.then_some(skip)
+    }
 
+    /// Like [`resolution`](Self::resolution), but `halt` then counts as resolved.
+    pub(super) fn take_resolution(&mut self, halt: Halt, raft: &Consensus) -> Option<Skip> {
+        let skip = self.resolution(halt, raft)?;
         self.resolved = Some((halt, skip));
         if halt.is_intact() {
             self.skipped.insert(halt.index, skip);

@@ -240,10 +240,10 @@ impl Execution {
 
     /// Describes our execution to the leader.
     pub(crate) fn report(&self, raft: &Consensus) -> ExecutionReport {
-        let unresolved = self
-            .halts
-            .unresolved(raft)
-            .filter(|_| self.installing.is_none());
+        // The leader would take a halt despite the verdict for a failure that it doesn't share.
+        let is_lasting =
+            |halt: &Halt| self.installing.is_none() && self.halts.resolution(*halt, raft).is_none();
+        let unresolved = self.halts.unresolved(raft).filter(is_lasting);
         let execution = match unresolved.and_then(|halt| Some((halt.index, halt.failure?))) {
             _ if self.divergence.diverged_at().is_some() => message::Execution::Diverged,
             Some((index, failure)) => message::Execution::Halted(FailedCalls {
