@@ -855,6 +855,18 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_call_is_a_cause() {
+        let failed = CounterValue {
+            name: "applier.writes_failed".into(),
+            value: 1,
+        };
+        assert_eq!(
+            causes(|all| all.nodes[1].now.counters.push(failed)),
+            ["ServicePanicked"]
+        );
+    }
+
+    #[test]
     fn a_failed_snapshot_is_a_cause() {
         let failed = CounterValue {
             name: "node.snapshots_failed".into(),
