@@ -72,7 +72,7 @@ pub(crate) enum Step {
     CancelTimer(u8),
     CountTimer(u8),
     Send,
-    Nested(Vec<Step>),
+    Nested(Vec<Self>),
     Fail,
     Panic,
 }

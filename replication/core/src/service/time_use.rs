@@ -104,6 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "a service may start threads")]
     fn a_use_of_the_time_counts_for_its_own_query_on_any_thread() {
         let at = Instant::from_nanos;
         let expiry_of = |query: &(dyn Fn(&QueryContext) + Sync)| {

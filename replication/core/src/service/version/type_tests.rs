@@ -97,8 +97,10 @@ enum Call<W, R> {
     Read(R),
 }
 
+type Marker<T> = PhantomData<fn() -> T>;
+
 #[derive(Serialize, Deserialize)]
-struct Calls<Request, Reply, Event>(PhantomData<fn() -> (Request, Reply, Event)>);
+struct Calls<Request, Reply, Event>(Marker<(Request, Reply, Event)>);
 
 impl<W: Message, R: Message, Reply: Message, Event: Message> Service
     for Calls<Call<W, R>, Reply, Event>
