@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Versions, has_cells};
 use crate::Format;
+use crate::service::table::Table;
 use crate::service::{Class, Context, Message, QueryContext, Service};
-use crate::table::Table;
 
 #[test]
 fn cells_are_found_anywhere_but_in_rows() {
