@@ -920,6 +920,11 @@ impl Checkers {
             if !node.consensus().membership().is_quorum(is_intact) {
                 self.on_adopt_leader_state(id);
             }
+            // If it can't roll the call back and has no earlier state, it fetches the leader's.
+            if !self.is_durable && consensus.log().skip_at(index, LogIndex::MAX) != Skip::default()
+            {
+                self.same_state.abandoned.insert((id, index));
+            }
             self.same_state.check_distrust(id, index)?;
         }
         if consensus.is_leader() {

@@ -19,6 +19,8 @@ pub struct SameState {
     pub(super) exempt: BTreeSet<NodeId>,
     damaged: BTreeSet<NodeId>,
     pub(super) adopting: BTreeSet<NodeId>,
+    /// In-memory nodes that have given up their state at an entry with a verdict.
+    pub(super) abandoned: BTreeSet<(NodeId, LogIndex)>,
 }
 
 impl SameState {
@@ -56,6 +58,7 @@ impl SameState {
     /// corrupted state.
     pub fn check_distrust(&self, node: NodeId, index: LogIndex) -> Result {
         let may_differ = !self.exempt.is_empty()
+            || self.abandoned.contains(&(node, index))
             || self.damaged.contains(&node)
             || self.damaged.len() > 1
             || (!self.damaged.is_empty() && self.adopting.contains(&node));

@@ -144,7 +144,8 @@ pub struct Pages {
     pub opened: Vec<u64>,
     /// The sessions of whose end it has heard, in order.
     pub closed: Vec<u64>,
-    is_jammed: bool,
+    /// See [`Request::Jam`].
+    pub is_jammed: bool,
 }
 
 impl Pages {

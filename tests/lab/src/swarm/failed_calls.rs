@@ -217,8 +217,11 @@ impl<'a> Phase<'a> {
 
         self.has_load = false;
         self.recover()?;
-        self.submit(0, Request::Jam(false));
-        self.recover()?;
+        // The request is lost if its session has just expired.
+        while Pages::of(self.world, 1).is_jammed {
+            self.submit(0, Request::Jam(false));
+            self.recover()?;
+        }
         self.until("a timer does not fire", |phase| {
             let has_timers =
                 |id| (phase.world.applier(id)).is_none_or(|it| !it.timers().is_empty());
