@@ -244,6 +244,11 @@ fn run_phases(
         world.host_mut(id).volume_mut().free_space();
     }
 
+    // The remaining checks have bounds that a throttled client would miss.
+    if options.panics() {
+        world.run_for(recovery::THROTTLE_MAX);
+    }
+
     let mut result = steady_state::relearn_addresses(options, world, workload)
         .and_then(|()| background_work::finish(options, world, workload));
     if options.ending.steady_state {

@@ -18,7 +18,7 @@ const WAIT_TICKS_MAX: u32 = 125;
 
 /// How long a leader holds back a caller whose call has failed
 /// (docs/internals/protocol/panics.md#starvation).
-const THROTTLE_MAX: Duration = Duration::from_secs(5);
+pub(super) const THROTTLE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct StableLeader {

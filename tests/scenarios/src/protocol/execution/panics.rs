@@ -89,6 +89,25 @@ fn a_durable_node_that_cannot_roll_back_replays_its_wal() {
 }
 
 #[test]
+fn a_memory_node_that_cannot_roll_back_fetches_the_state_of_one_that_can() {
+    let mut s = cluster(Kind::Bytes, |config| {
+        config.node.durable = false;
+        config.node.limits.retention.entries_max = 4;
+    });
+    allow_differences(&mut s);
+    for note in 1..=10 {
+        call(&mut s, Note(note));
+    }
+    let leader = s.elect();
+    assert!(s.node_mut(leader).take_snapshot());
+    s.run_for(10 * MS);
+
+    assert_eq!(call(&mut s, Trip(11)), End::Dropped);
+    assert_eq!(notes(&mut s), Vec::from_iter(1..=10));
+    assert_eq!(s.total(|counters| counters.states_repaired), 2);
+}
+
+#[test]
 fn a_failed_write_leaves_its_idempotency_key_unused() {
     let mut s = cluster(Kind::Typed, |_| {});
     let keyed = |request: Request| (Class::Write, with_key(&request.body(), "order-7"));
