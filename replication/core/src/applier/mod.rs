@@ -1166,7 +1166,12 @@ impl Applier {
         } else {
             let running = || self.replicated.running(index, part.position);
             let shown = self.calls.shown(body, running);
-            if let Err(panic) = show(shown, || self.replicated.apply_write(*context, body, reply)) {
+            let result = show(
+                shown,
+                #[inline(always)]
+                || self.replicated.apply_write(*context, body, reply),
+            );
+            if let Err(panic) = result {
                 return self.fail_write(*session, operation, panic);
             }
         }
@@ -1644,7 +1649,7 @@ impl Applier {
     }
 
     /// Decides how to execute `work`, which `upcoming` follows.
-    #[inline]
+    #[inline(always)]
     fn route<'a>(&mut self, work: &Work, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
         if self.must_wait_for_reads(work) {
             return Route::Wait;
@@ -1653,8 +1658,17 @@ impl Applier {
             return Route::Now;
         }
 
+        self.route_by_scheduler(work, &mut upcoming)
+    }
+
+    #[inline(never)]
+    fn route_by_scheduler<'a>(
+        &mut self,
+        work: &Work,
+        upcoming: &mut dyn Iterator<Item = &'a Work>,
+    ) -> Route {
         let (scheduler, mut borrowed) = self.split_for_scheduler();
-        scheduler.route(&mut borrowed, work, &mut upcoming)
+        scheduler.route(&mut borrowed, work, upcoming)
     }
 
     /// Queues `work` with the `plan` that [`route`](Self::route) just returned for it.

@@ -712,11 +712,17 @@ impl Node {
     /// A halted node keeps voting and storing entries. The service panics on every replica, so if
     /// the nodes stopped, no leader could commit the decision to skip the entry
     /// (docs/internals/protocol/panics.md#halting).
+    #[inline]
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
-        let parts = &mut self.parts;
-        if halt != parts.execution.halt() {
-            handlers::verdicts::throttle_culprit(parts);
+        if halt != self.parts.execution.halt() {
+            self.change_halt(halt);
         }
+    }
+
+    #[cold]
+    fn change_halt(&mut self, halt: Option<Halt>) {
+        let parts = &mut self.parts;
+        handlers::verdicts::throttle_culprit(parts);
         let has_changed = parts.execution.handle_halted(halt, &mut parts.out);
         if !has_changed {
             return;

@@ -147,6 +147,7 @@ impl Outbox {
         self.outputs.pop_front()
     }
 
+    #[inline(always)]
     pub(crate) fn push(&mut self, output: Output) {
         self.outputs.push_back(output);
     }

@@ -111,6 +111,7 @@ impl Runner {
 ///
 /// Returns the stage times to record, unless the job was interrupted or the applier is halted.
 /// The caller must then [end the lap](Recorder::end_lap), which times the last operation.
+#[inline(always)]
 pub(super) fn execute_first(
     applier: &mut Applier,
     jobs: &mut WorkQueue<StageTimes>,
