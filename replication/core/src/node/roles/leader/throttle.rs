@@ -64,12 +64,18 @@ impl<R> Throttle<R> {
     pub(super) fn punish(&mut self, culprit: Culprit, began: Instant, now: Instant) {
         let cost = now.since(began.max(self.resumed_at));
         self.resumed_at = now;
-        let penalty = self.penalties.entry(culprit).or_insert_with(|| Penalty {
-            until: now,
-            held: VecDeque::new(),
-            window: 1,
-            round: Round::Idle,
-        });
+        let Some(penalty) = self.penalties.get_mut(&culprit) else {
+            // One failure starves no other caller, and may be slow for a passing reason: a process
+            // can take a second to print its first backtrace.
+            let probation = Penalty {
+                until: now,
+                held: VecDeque::new(),
+                window: 1,
+                round: Round::Idle,
+            };
+            self.penalties.insert(culprit, probation);
+            return;
+        };
         penalty.until = (penalty.until.max(now) + cost * WAIT_FACTOR).min(now + WAIT_MAX);
         penalty.window = 1;
         penalty.round = Round::Idle;
@@ -141,8 +147,17 @@ mod tests {
     }
 
     #[test]
-    fn a_culprit_waits_nine_times_its_cost_and_then_earns_its_window() {
+    fn a_single_failure_delays_no_request() {
         let mut throttle = Throttle::new();
+        throttle.punish(CULPRIT, at(0), at(1000));
+        throttle.hold(CULPRIT, 0);
+        assert_eq!(throttle.release(at(1000), (5, 5), |_| true), [0]);
+    }
+
+    #[test]
+    fn a_repeating_culprit_waits_nine_times_its_cost_and_then_earns_its_window() {
+        let mut throttle = Throttle::new();
+        throttle.punish(CULPRIT, at(98), at(100));
         throttle.punish(CULPRIT, at(100), at(102));
         (0..10).for_each(|request| throttle.hold(CULPRIT, request));
 
