@@ -146,6 +146,7 @@ impl Containment {
     pub(super) fn halt(
         &self,
         index: LogIndex,
+        obeyed: Skip,
         is_intact: bool,
         method_byte: impl Fn(&[u8]) -> Option<u8>,
     ) -> Option<(Halt, Panic)> {
@@ -160,6 +161,7 @@ impl Containment {
             cause: panic.cause,
             failure: Some(Failure {
                 calls: self.failed,
+                obeyed,
                 is_intact,
                 location: panic.location,
                 is_given_up: !panic.has_run,

@@ -104,6 +104,8 @@ pub struct Halt {
 pub struct Failure {
     /// All calls of the entry that have failed or were dropped.
     pub calls: Skip,
+    /// The verdict that this attempt obeyed. It tells the halt from an equal one before the verdict.
+    pub obeyed: Skip,
     /// Whether they were rolled back, and the rest of the entry executed. If not, the state must be
     /// reloaded.
     pub is_intact: bool,

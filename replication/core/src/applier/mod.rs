@@ -739,7 +739,10 @@ impl Applier {
 
     fn undecided_failures(&self, index: LogIndex, is_intact: bool) -> Option<(Halt, Panic)> {
         let containment = self.replicated.containment();
-        containment.halt(index, is_intact, |body| self.calls.method_byte(body))
+        let obeyed = self.health.skip_at(index);
+        containment.halt(index, obeyed, is_intact, |body| {
+            self.calls.method_byte(body)
+        })
     }
 
     /// Ends an entry in which calls have failed, or halts until the cluster has agreed to that.
