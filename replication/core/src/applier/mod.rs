@@ -1665,10 +1665,10 @@ impl Applier {
     }
 
     #[inline(never)]
-    fn route_by_scheduler<'a>(
+    fn route_by_scheduler(
         &mut self,
         work: &Work,
-        upcoming: &mut dyn Iterator<Item = &'a Work>,
+        upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> Route {
         let (scheduler, mut borrowed) = self.split_for_scheduler();
         scheduler.route(&mut borrowed, work, upcoming)
