@@ -33,10 +33,8 @@ use simulator::{Party, Registers, World, WorldConfig};
 
 use crate::common::{Hooked, Hooks, MS, SECOND, halts_in_format_1};
 
-/// Adding to this register panics.
+/// Adding to this register panics in the build of version 1.
 const POISONED: u64 = 13;
-/// Index of the build of version 1 in which it doesn't.
-const FIXED: usize = 2;
 /// Number of entries that nodes retain with [`short_log`].
 const SHORT_LOG: usize = 20;
 
@@ -255,7 +253,7 @@ fn a_fixed_build_replays_the_calls_that_the_cluster_has_dropped_as_dropped() {
     assert_eq!(c.call(Get(POISONED)), 0);
     c.catch_up();
 
-    c.program = FIXED;
+    c.program = 1;
     assert_eq!(c.replay_every_entry().len(), 1);
 }
 
@@ -887,9 +885,8 @@ impl Cluster {
             .with(Archiving::configure)
             .with(change);
         let s = setup.of_programs(vec![
-            Counting::<1>::program(&bonus, false),
-            Counting::<2>::program(&bonus, false),
-            Counting::<1>::program(&bonus, true),
+            Counting::<1>::program(&bonus),
+            Counting::<2>::program(&bonus),
         ]);
         let config = ArchiverConfig {
             poll_interval: 10 * MS,
@@ -1089,18 +1086,12 @@ impl Cluster {
 struct Counting<const VERSION: u32> {
     /// Added to each addition, to change behaviour without a new version.
     bonus: u64,
-    is_fixed: bool,
 }
 
 impl<const VERSION: u32> Counting<VERSION> {
-    fn program(bonus: &Rc<Cell<u64>>, is_fixed: bool) -> Program {
+    fn program(bonus: &Rc<Cell<u64>>) -> Program {
         let bonus = Rc::clone(bonus);
-        Program::new(move || {
-            Hooked::new(Self {
-                bonus: bonus.get(),
-                is_fixed,
-            })
-        })
+        Program::new(move || Hooked::new(Self { bonus: bonus.get() }))
     }
 }
 
@@ -1115,7 +1106,7 @@ impl<const VERSION: u32> Hooks for Counting<VERSION> {
         reply: &mut Reply,
     ) {
         let request = match Request::decode(request) {
-            Some(Add(POISONED, _)) if !self.is_fixed => panic!("the register is poisoned"),
+            Some(Add(POISONED, _)) if VERSION == 1 => panic!("the register is poisoned"),
             Some(Add(key, amount)) => {
                 Add(key, amount * u64::from(context.version()) + self.bonus).encode()
             }
