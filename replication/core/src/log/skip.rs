@@ -8,7 +8,7 @@ use crate::log::tick_entry::TickEntry;
 ///
 /// Operations have the same bits in both formats. Format 1 can also name all [session
 /// callbacks](Self::CALLBACKS), or one [timer](Self::timer). Format 2 numbers an entry's timers and
-/// session callbacks together, and names the [first that failed](Self::with_callback).
+/// session callbacks together, and names the first that failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skip(u64);
 
