@@ -84,9 +84,13 @@ impl Verdicts {
             None if member == self.me => applied,
             None => 0,
         };
-        // No node could fetch the state of a member that is about to replace it.
+        // No node could fetch the state of a member that is about to replace it. That includes one
+        // that may yet find that it has executed a dropped call.
         let has_executed = |member: &MemberId| {
-            applied_by(*member) >= failed.index && self.execution_of(*member) != Execution::Diverged
+            let applied = applied_by(*member);
+            applied >= failed.index
+                && self.execution_of(*member) != Execution::Diverged
+                && !raft.log().has_later_decision(applied)
         };
         // The settings may still list a verdict that has been compacted.
         let listed = raft.settings().skipped.get(&failed.index).copied();
