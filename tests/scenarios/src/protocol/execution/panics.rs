@@ -321,6 +321,40 @@ fn a_member_that_restarts_with_a_fixed_build_before_the_verdict_shows_no_result(
     }
 }
 
+/// The member will find that it has executed a dropped call, and then needs another's state.
+#[test]
+fn a_call_does_not_stand_on_a_state_that_has_yet_to_meet_its_verdict() {
+    let mut s = cluster(Kind::Typed, |_| {});
+    allow_differences(&mut s);
+    let [leader, fixed, other] = s.cast();
+    let reports = s.hold("execution_report");
+    s.client(0).begin(Trip(1));
+    let first = until_all_halt(&mut s);
+    let verdicts = s.lose("append").to(fixed).which(has_settings_entry);
+    let late = s.hold("append").to(fixed);
+    let late = late.which(|it| !has_settings_entry(it));
+    s.client(1).begin(Trip(2));
+    s.run_for(10 * MS);
+    s.release(&reports);
+    s.until("the leader halts again", |world| {
+        halt(world, leader) > Some(first)
+    });
+
+    s.node_mut(fixed).restart_with(FIXED);
+    s.run_for(20 * MS);
+    s.release(&late);
+    s.run_for(SECOND / 2);
+    assert_eq!(Vec::from_iter(Pages::of(&s, fixed).notes), [1, 2]);
+
+    s.stop(&verdicts);
+    assert_eq!(end(&mut s), End::Dropped);
+    assert_eq!(notes(&mut s), [0; 0]);
+    assert_eq!(
+        [leader, other].map(|id| s.counters(id).states_repaired),
+        [0, 0]
+    );
+}
+
 #[test]
 fn a_timer_that_panics_stays_overdue_and_blocks_no_other() {
     for kind in KINDS {

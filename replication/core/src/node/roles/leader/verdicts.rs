@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use super::replicator::Followers;
+use super::replicator::{FollowerProgress, Followers};
 use crate::consensus::Consensus;
-use crate::id::{LogIndex, MemberId};
+use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::settings::{BUILDS_MAX, Skip};
 use crate::message::{Execution, ExecutionReport, FailedCalls};
 
@@ -119,103 +119,194 @@ impl Verdicts {
         let Execution::Halted(own) = report.execution else {
             return None;
         };
-        let (log, index) = (raft.log(), own.index);
-        let earlier = log.skip_at(index, LogIndex::MAX);
-        let replier = log.read(index)?.entry.replier;
-        let membership = raft.membership();
+        let log = raft.log();
+        let question = Question {
+            index: own.index,
+            earlier: log.skip_at(own.index, LogIndex::MAX),
+            replier: log.read(own.index)?.entry.replier,
+            has_waited: now.since(since) >= SILENCE,
+            window,
+        };
 
-        let mut failures = Vec::new();
-        let mut failed_builds = Vec::new();
-        let mut stateless_builds = Vec::new();
-        let mut accounted_for = Vec::new();
-        let has_waited = now.since(since) >= SILENCE;
-        let (mut has_silent, mut has_lagging, mut has_stateless) = (false, false, false);
-        // An operator may have removed a member that we were waiting for.
-        let mut former = log.membership_at(index).members.keys();
-        let mut is_presumed = earlier.contains(Skip::PRESUMED)
-            || former.any(|member| !membership.members.contains_key(member));
-        for &member in membership.members.keys() {
-            let follower = followers.get(member);
-            let applied = follower.map_or(0, |it| it.reported().applied());
-            let build = self.reports.get(&member).map(|it| it.report.build);
-            let is_left_behind = follower.is_some_and(|it| it.awaits_snapshot(now, SILENCE));
-            match self.execution_of(member) {
-                Execution::Halted(failed) if (failed.index, failed.verdict) == (index, earlier) => {
-                    failures.push(failed);
-                    failed_builds.extend(build);
-                }
-                // It may need a snapshot that no member can take before the verdict.
-                execution if execution == Execution::Diverged || is_left_behind => {
-                    has_stateless = true;
-                    stateless_builds.extend(build);
-                    is_presumed |= applied >= index || member.node() == replier;
-                }
-                _ if applied >= index && !mutated!(MajorityDropsCall) => return None,
-                // It may have answered, or be about to.
-                _ if member.node() == replier && !mutated!(MajorityDropsCall) => return None,
-                _ => {
-                    let heard = follower.and_then(|it| it.heard());
-                    let is_behind = |by: u64| heard.is_some() && applied + by < index && has_waited;
-                    if now.since(heard.unwrap_or(self.elected_at)) >= SILENCE {
-                        has_silent = true;
-                    } else if is_behind(window) {
-                        // It hasn't begun the entry, and stops before it when it sees the verdict.
-                        has_lagging = true;
-                    } else if is_behind(1) {
-                        // Something else holds it up, but its applier may already have the entry.
-                        has_silent = true;
-                    } else if !mutated!(MajorityDropsCall) {
-                        return None;
-                    }
-                    continue;
-                }
+        let mut stances = BTreeMap::new();
+        for &member in raft.membership().members.keys() {
+            let stance = self.stance_of(now, member, followers.get(member), &question);
+            if stance != Stance::MayAnswer {
+                stances.insert(member, stance);
+            } else if !mutated!(MajorityDropsCall) {
+                return None;
             }
-            accounted_for.push(member);
         }
+        let verdict = self.weigh(&question, own.location, &stances, raft)?;
+        Some((own.index, verdict))
+    }
+
+    fn stance_of(
+        &self,
+        now: Instant,
+        member: MemberId,
+        follower: Option<&FollowerProgress>,
+        question: &Question,
+    ) -> Stance {
+        let Question { index, earlier, .. } = *question;
+        let applied = follower.map_or(0, |it| it.reported().applied());
+        let heard = follower.and_then(FollowerProgress::heard);
+        let is_replier = member.node() == question.replier;
+        let is_behind = |by: u64| heard.is_some() && applied + by < index && question.has_waited;
+
+        match self.execution_of(member) {
+            Execution::Halted(failed) if (failed.index, failed.verdict) == (index, earlier) => {
+                Stance::Failed(failed)
+            }
+            Execution::Diverged => Stance::Stateless {
+                may_have_answered: is_replier || applied >= index,
+            },
+            _ if applied >= index => Stance::MayAnswer,
+            // No member can take the snapshot before the verdict.
+            _ if follower.is_some_and(|it| it.awaits_snapshot(now, SILENCE)) => Stance::Stateless {
+                may_have_answered: is_replier,
+            },
+            _ if is_replier => Stance::MayAnswer,
+            _ if now.since(heard.unwrap_or(self.elected_at)) >= SILENCE => Stance::Silent,
+            _ if is_behind(question.window) => Stance::Lagging,
+            // Something else holds it up, but its applier may already have the entry.
+            _ if is_behind(1) => Stance::Silent,
+            _ => Stance::MayAnswer,
+        }
+    }
+
+    /// Returns the verdict that `stances` justify. Our own panic was at `location`.
+    fn weigh(
+        &self,
+        &Question {
+            index,
+            earlier,
+            has_waited,
+            ..
+        }: &Question,
+        location: u64,
+        stances: &BTreeMap<MemberId, Stance>,
+        raft: &Consensus,
+    ) -> Option<Skip> {
+        let (log, membership) = (raft.log(), raft.membership());
+        let any = |test: fn(&Stance) -> bool| stances.values().any(test);
+        let is_run_by = |build: u64, test: fn(&Stance) -> bool| {
+            let mut reports = self
+                .reports
+                .iter()
+                .filter(|(_, it)| it.report.build == build);
+            reports.any(|(member, _)| stances.get(member).is_some_and(test))
+        };
+        let failures = Vec::from_iter(stances.values().filter_map(Stance::failure));
 
         // The member that got furthest may have answered the calls before its first failure.
-        let calls = failures
-            .iter()
-            .map(|it| it.calls)
-            .max_by_key(|it| it.progress())?;
+        let calls = failures.iter().map(|it| it.calls);
+        let calls = calls.max_by_key(|it| it.progress())?;
+        let is_news = calls.contains(earlier.calls()) && calls != earlier.calls();
+        let is_certain = |it: &Stance| it.has_failed() || it.is_stateless();
+        if !is_news
+            || !membership.is_quorum(|member| stances.get(&member).is_some_and(is_certain))
+            || (failures.iter().any(|it| it.may_have_finished) && !mutated!(FinishedCallDropped))
+        {
+            return None;
+        }
+
         // Any build that the log names may have executed the entry and replied, even on a member
         // that runs another one by now. Only if all have failed at their first try is that ruled out.
         let is_first_try =
             failures.iter().filter(|it| !it.was_stored).count() == membership.members.len();
         let untried = log.builds_since(index);
-        let untried = Vec::from_iter(untried.filter(|build| !failed_builds.contains(build)));
+        let untried = Vec::from_iter(untried.filter(|it| !is_run_by(*it, Stance::has_failed)));
         let has_other_build = !is_first_try
-            && untried
+            && !untried
                 .iter()
-                .any(|build| !stateless_builds.contains(build));
-        // Time and memory differ between nodes, so only a panic says anything about the others.
-        let is_given_up = failures.iter().any(|it| it.is_given_up);
-        let is_same_panic = log.settings_at(index).service.is_typed()
-            && own.location != 0
-            && failures.iter().all(|it| it.location == own.location);
-
-        // A member that gets a state or restarts just now could execute the call and reply before
-        // it has the verdict.
-        let may_succeed = !untried.is_empty() || (is_given_up && has_stateless);
-
-        let is_unsafe = !membership.is_quorum(|member| accounted_for.contains(&member))
-            || !calls.contains(earlier.calls())
-            || calls == earlier.calls()
-            || (may_succeed && has_stateless && !has_waited)
-            || (failures.iter().any(|it| it.may_have_finished) && !mutated!(FinishedCallDropped))
-            || (guard!("verdict-despite-other-build", has_other_build)
-                && !mutated!(BuildsNotLogged))
-            || ((has_silent || has_lagging) && is_given_up && !mutated!(HangPresumed))
-            || (has_silent && !is_same_panic && !mutated!(HangPresumed));
-        if is_unsafe {
+                .all(|build| is_run_by(*build, Stance::is_stateless));
+        if guard!("verdict-despite-other-build", has_other_build) && !mutated!(BuildsNotLogged) {
             return None;
         }
 
-        let flags = if is_presumed || has_silent || may_succeed {
-            Skip::PRESUMED
+        // Time and memory differ between nodes, so only a panic says anything about the others.
+        let is_given_up = failures.iter().any(|it| it.is_given_up);
+        let is_same_panic = log.settings_at(index).service.is_typed()
+            && location != 0
+            && failures.iter().all(|it| it.location == location);
+        let has_silent = any(|it| *it == Stance::Silent);
+        let has_lagging = any(|it| *it == Stance::Lagging);
+        let is_guess =
+            (is_given_up && (has_silent || has_lagging)) || (has_silent && !is_same_panic);
+        if is_guess && !mutated!(HangPresumed) {
+            return None;
+        }
+
+        // A member that gets a state or restarts just now could execute the call and reply before
+        // it has the verdict.
+        let has_stateless = any(Stance::is_stateless);
+        let may_succeed = !untried.is_empty() || (is_given_up && has_stateless);
+        if may_succeed && has_stateless && !has_waited {
+            return None;
+        }
+
+        // An operator may have removed a member that we were waiting for.
+        let mut former = log.membership_at(index).members.keys();
+        let is_presumed = may_succeed
+            || any(Stance::may_have_answered)
+            || earlier.contains(Skip::PRESUMED)
+            || former.any(|member| !membership.members.contains_key(member));
+        Some(if is_presumed {
+            calls.union(Skip::PRESUMED)
         } else {
-            Skip::default()
-        };
-        Some((index, calls.union(flags)))
+            calls
+        })
+    }
+}
+
+/// The entry on which the leader has halted.
+struct Question {
+    index: LogIndex,
+    /// The verdicts that it already has.
+    earlier: Skip,
+    replier: NodeId,
+    /// Whether the leader has been halted for [`SILENCE`].
+    has_waited: bool,
+    window: u64,
+}
+
+/// A member's position on a [`Question`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stance {
+    Failed(FailedCalls),
+    /// It serves nothing until it has fetched a state.
+    Stateless {
+        may_have_answered: bool,
+    },
+    /// It hasn't begun the entry, and stops before it when it sees the verdict.
+    Lagging,
+    Silent,
+    /// It has executed the entry or may be about to, so there is no verdict for now.
+    MayAnswer,
+}
+
+impl Stance {
+    fn failure(&self) -> Option<&FailedCalls> {
+        match self {
+            Self::Failed(failed) => Some(failed),
+            _ => None,
+        }
+    }
+
+    fn has_failed(&self) -> bool {
+        self.failure().is_some()
+    }
+
+    fn is_stateless(&self) -> bool {
+        matches!(self, Self::Stateless { .. })
+    }
+
+    fn may_have_answered(&self) -> bool {
+        match *self {
+            Self::Stateless { may_have_answered } => may_have_answered,
+            Self::Silent | Self::MayAnswer => true,
+            Self::Failed(_) | Self::Lagging => false,
+        }
     }
 }

@@ -29,7 +29,7 @@ use r2p2::Instant;
 use self::appends::{EntryRange, entries_budget, is_body_always_retransmitted};
 use self::commit_notices::CommitNotices;
 use self::heartbeats::Heartbeats;
-use self::progress::FollowerProgress;
+pub(crate) use self::progress::FollowerProgress;
 use self::snapshot_floor::SnapshotFloor;
 use super::aggregation::Aggregation;
 use crate::config::NodeConfig;
