@@ -12,7 +12,7 @@ use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL_HISTOGRAM_NAME, stage
 use super::finding::Finding;
 use super::finding::Severity::{Advice, Critical, Warning};
 use super::interval::{Activity, Interval};
-use super::outage::{SILENT_NODE_REMEDY, halt_remedy, outage};
+use super::outage::{SILENT_NODE_REMEDY, halt_remedy, long_call_remedy, outage};
 use crate::output::{format_duration, format_size, pluralize};
 use crate::reports::{counter, describe_quota, describe_waits};
 
@@ -297,7 +297,10 @@ fn check_lag(node: &Activity) -> Option<Finding> {
     let reason = node.now.unready()?;
 
     let what = format!("n{} is not ready: {reason}", node.now.node);
-    let todo = if node.now.damage.is_some() {
+    let long_call = long_call_remedy(&node.now);
+    let todo = if let Some(remedy) = &long_call {
+        remedy
+    } else if node.now.damage.is_some() {
         "Read its log, which shows the progress of the repair."
     } else if node.now.leader == 0 {
         "Read its log, and check the network between this node and the leader."
@@ -709,6 +712,10 @@ mod tests {
 
     /// Applies `change` to a healthy cluster led by n1, and returns the names of the findings.
     fn causes(change: impl FnOnce(&mut Interval)) -> Vec<&'static str> {
+        findings(change).iter().map(|it| it.check).collect()
+    }
+
+    fn findings(change: impl FnOnce(&mut Interval)) -> Vec<Finding> {
         let healthy = StatusReport {
             is_serving: true,
             leader: 1,
@@ -733,9 +740,6 @@ mod tests {
         };
         change(&mut interval);
         diagnose(&interval)
-            .iter()
-            .map(|finding| finding.check)
-            .collect()
     }
 
     fn cut_off(node: &mut Activity) {
@@ -864,6 +868,22 @@ mod tests {
             causes(|all| all.nodes[1].now.counters.push(failed)),
             ["ServicePanicked"]
         );
+    }
+
+    #[test]
+    fn a_node_that_waits_for_a_call_says_so() {
+        let hang = |node: &mut Activity| {
+            cut_off(node);
+            node.now.counters.push(CounterValue {
+                name: "runtime.longest_call_us".into(),
+                value: 3_200_000,
+            });
+        };
+        for count in [1, 3] {
+            let found = findings(|all| all.nodes.iter_mut().rev().take(count).for_each(hang));
+            let text = format!("{found:?}");
+            assert_eq!(text.matches("in one call for 3 s").count(), count, "{text}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use hovercraft_core::node::{STALL_MAX, StatusReport};
+use hovercraft_runtime::node::longest_call;
 
 use super::finding::{Finding, Severity};
 use super::probe::{Listening, UNREADABLE_REMEDY, describe_listening};
@@ -131,6 +132,9 @@ fn describe_node(report: &StatusReport) -> String {
         let remedy = halt_remedy(report, index);
         return format!("n{node} is not ready: its service panicked on entry {index}\n  {remedy}");
     }
+    if let Some(remedy) = long_call_remedy(report) {
+        return format!("n{node} is waiting for its service\n  {remedy}");
+    }
     if stalled >= STALL_MAX && report.not_ready.is_none() {
         let waits = describe_waits(report);
         return format!(
@@ -143,6 +147,15 @@ fn describe_node(report: &StatusReport) -> String {
         Some(reason) => format!("n{node} is not ready: {reason}\n  {position}"),
         None => format!("n{node} reports no fault\n  {position}"),
     }
+}
+
+/// Explains a node that is held up while its service is inside a call.
+pub(super) fn long_call_remedy(report: &StatusReport) -> Option<String> {
+    let seconds = longest_call(report).as_secs();
+    let is_held_up = report.stalled_us > 0 || report.unready().is_some();
+    (seconds > 0 && is_held_up).then(|| {
+        format!("The service has been in one call for {seconds} s. The log names its method.")
+    })
 }
 
 pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {

@@ -201,7 +201,7 @@ impl<'a> Call<'a> {
             Outcome::Error(error) => {
                 let error = String::from_utf8_lossy(error);
                 let what = format!("`{}` returned the error {error}", method.name());
-                Err(Failure::new(what).means("The call was executed."))
+                Err(Failure::new(what))
             }
         }
     }
