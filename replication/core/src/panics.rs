@@ -36,6 +36,7 @@ pub(crate) fn take_location() -> u64 {
 }
 
 /// Runs service code, returning the message of any panic.
+#[inline(always)]
 pub(crate) fn catch<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     // Unwind safety: a partial reply is discarded, and a service that panics in `apply` is rolled
     // back or replaced.

@@ -170,6 +170,17 @@ impl ApplierCounters {
 
     #[inline(always)]
     pub(super) fn count(&mut self, effect: Effect) {
+        // With all cases inline, the loop over an entry's operations computes each counter's
+        // address in advance, which a lone operation pays for.
+        match effect {
+            Effect::Wrote => self.writes_applied += 1,
+            Effect::Queried => self.reads_executed += 1,
+            _ => self.count_any(effect),
+        }
+    }
+
+    #[inline(never)]
+    fn count_any(&mut self, effect: Effect) {
         let counter = match effect {
             Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Tick => return,
             Effect::Retransmitted | Effect::Hashed | Effect::ReadPostponed => return,

@@ -1172,7 +1172,7 @@ impl Applier {
             let result = show(
                 shown,
                 #[inline(always)]
-                || self.replicated.apply_write(*context, body, reply),
+                || self.replicated.apply_write(context, body, reply),
             );
             if let Err(panic) = result {
                 return self.fail_write(*session, operation, panic);

@@ -857,15 +857,13 @@ impl Replicated {
     #[inline(always)]
     pub(super) fn apply_write(
         &mut self,
-        context: QueryContext,
+        context: &QueryContext,
         body: &Bytes,
         reply: &mut Reply,
     ) -> Result<(), Panic> {
-        catch(|| {
-            let mut context = Context::new(context, &mut self.effects);
-            self.service.apply(body, &mut context, reply)
-        })
-        .map_err(|message| Panic::caught(Cause::Write, message))
+        let mut context = Context::new(*context, &mut self.effects);
+        catch(|| self.service.apply(body, &mut context, reply))
+            .map_err(|message| Panic::caught(Cause::Write, message))
     }
 
     /// Writes the reply stored under the request's idempotency key, and returns whether there was

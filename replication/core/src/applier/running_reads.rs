@@ -152,8 +152,7 @@ impl RunningReads {
 
     /// Like [`contains`](Self::contains), but without the reads that wait for a view or a worker.
     pub(crate) fn has_begun(&self, name: ReadName) -> bool {
-        self.in_the_way().iter().any(|read| read.0 == name)
-            || lock(&self.0.begun_on_views).contains(&name)
+        self.blocks_writes(name) || lock(&self.0.begun_on_views).contains(&name)
     }
 
     pub(crate) fn set_refused(&self, methods: BTreeSet<MethodTag>) {
@@ -253,9 +252,11 @@ impl RunningReads {
     }
 
     pub(crate) fn contains(&self, name: ReadName) -> bool {
-        name.seq != 0
-            && ((self.is_blocking() && name == self.latest())
-                || lock(&self.0.in_jobs).iter().any(|job| job.0 == name)
-                || lock(&self.0.on_views).contains(&name))
+        name.seq != 0 && (self.blocks_writes(name) || lock(&self.0.on_views).contains(&name))
+    }
+
+    fn blocks_writes(&self, name: ReadName) -> bool {
+        (self.is_blocking() && name == self.latest())
+            || lock(&self.0.in_jobs).iter().any(|job| job.0 == name)
     }
 }

@@ -714,7 +714,7 @@ impl Node {
     /// (docs/internals/protocol/panics.md#halting).
     #[inline]
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
-        if halt != self.parts.execution.halt() {
+        if halt != self.parts.execution.halt() && !self.parts.out.is_stopped() {
             self.change_halt(halt);
         }
     }
@@ -723,11 +723,7 @@ impl Node {
     fn change_halt(&mut self, halt: Option<Halt>) {
         let parts = &mut self.parts;
         handlers::verdicts::throttle_culprit(parts);
-        let has_changed = parts.execution.handle_halted(halt, &mut parts.out);
-        if !has_changed {
-            return;
-        }
-
+        parts.execution.handle_halted(halt, &mut parts.out);
         parts.leave_fast_path();
         if let Some(leader) = &mut parts.leader {
             leader.set_halted(halt.is_some());

@@ -38,6 +38,7 @@ impl Histogram {
     }
 
     /// Records a duration in nanoseconds `count` times.
+    #[inline(always)]
     pub fn record_many(&mut self, nanos: u64, count: u8) {
         let micros = nanos.saturating_sub(1) / 1000;
         // Each power of two is split into `SUB_BUCKETS` equal buckets that are `1 << shift` µs
@@ -46,11 +47,17 @@ impl Histogram {
         let scaled = (micros >> shift) as usize;
         let bucket = (shift as usize * SUB_BUCKETS + scaled).min(OVERFLOW_BUCKET);
 
-        if bucket >= self.counts.len() {
-            self.counts.resize(bucket + 1, 0);
+        match self.counts.get_mut(bucket) {
+            Some(sum) => *sum += u64::from(count),
+            None => self.add_bucket(bucket, count),
         }
-        self.counts[bucket] += u64::from(count);
         self.sum_ns += nanos as f64 * f64::from(count);
+    }
+
+    #[cold]
+    fn add_bucket(&mut self, bucket: usize, count: u8) {
+        self.counts.resize(bucket, 0);
+        self.counts.push(count.into());
     }
 
     /// Returns the number of recorded durations.

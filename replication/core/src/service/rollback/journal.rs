@@ -101,7 +101,7 @@ impl Journal {
         self.bytes = 0;
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(
         &mut self,
         call: Call<&[u8]>,

@@ -107,20 +107,22 @@ impl RowChanges {
     /// Takes over the changes of `log`, which must be the outermost one.
     #[inline]
     pub(crate) fn keep(&mut self, log: UndoLog) {
+        debug_assert_eq!(log.start, 0);
         LOG.with_borrow_mut(|changes| {
-            if changes.len() > log.start {
-                self.append(changes, log.start);
+            if !changes.is_empty() {
+                self.append(changes);
             }
         });
     }
 
-    fn append(&mut self, changes: &mut Vec<Change>, start: usize) {
-        for change in &changes[start..] {
+    #[inline]
+    fn append(&mut self, changes: &mut Vec<Change>) {
+        for change in &*changes {
             change.table.watch(&self.alarm);
             let old_len = change.old.as_ref().map_or(0, |old| old.len());
             self.bytes += size_of::<Change>() + change.key.len() + old_len;
         }
-        self.changes.extend(changes.drain(start..));
+        self.changes.append(changes);
     }
 
     /// Makes [`is_outdated`](Self::is_outdated) cover these tables too.

@@ -605,14 +605,14 @@ impl Group {
         } = progress;
         let replied_at = at.min(now);
 
-        self.node.handle_halted(halt);
+        self.node.handle_halted(halt.map(|halt| *halt));
         self.node.handle_apply_report(apply_report);
         self.node.handle_applied_at(now, replied_at, applied);
         if let Some(reads) = reads {
             self.node.handle_executed_reads(now, replied_at, reads);
         }
         if let Some(digest) = digest {
-            self.node.handle_digest(now, digest);
+            self.node.handle_digest(now, *digest);
         }
         true
     }

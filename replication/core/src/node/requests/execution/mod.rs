@@ -396,17 +396,10 @@ impl Execution {
         self.installing.take_if(|installing| *installing <= index);
     }
 
-    /// A `halt` of `None` means recovery from a panic. Returns whether anything changed.
-    pub(crate) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
-        if out.is_stopped() || halt == self.halt() {
-            return false;
-        }
-
+    /// A `halt` of `None` means recovery from a panic.
+    pub(crate) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) {
         self.halts.set(halt);
-        if halt.is_some() {
-            out.counters_mut().halts += 1;
-        }
-        true
+        out.counters_mut().halts += u64::from(halt.is_some());
     }
 
     /// Records the leader's commit index, which we must reach to be up to date.

@@ -195,6 +195,8 @@ impl Inline {
     }
 
     pub(super) fn take_progress(&mut self) -> Option<ApplyProgress> {
+        // Taking a `None` would copy all of its bytes.
+        self.progress.as_ref()?;
         self.progress.take()
     }
 

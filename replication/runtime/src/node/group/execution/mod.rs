@@ -120,23 +120,24 @@ pub(super) struct ApplyProgress {
     pub(super) apply_report: ApplyReport,
     /// Direct reads executed since the previous `ApplyProgress`.
     pub(super) reads: Option<ExecutedReads>,
-    /// The newest state hash, unless already reported.
-    pub(super) digest: Option<StateDigest>,
+    /// The newest state hash, unless already reported. The rare parts are boxed, because every
+    /// batch moves this struct several times.
+    pub(super) digest: Option<Box<StateDigest>>,
     /// The entry that the service panicked on. Stays set until the state is restored.
-    pub(super) halt: Option<Halt>,
+    pub(super) halt: Option<Box<Halt>>,
 }
 
 impl ApplyProgress {
     fn take_from(applier: &mut Applier, at: Instant) -> Self {
         let applied = applier.applied();
         let apply_report = applier.apply_report();
-        let halt = applier.halt();
+        let halt = applier.halt().map(Box::new);
         Self {
             applied,
             at,
             apply_report,
             reads: applier.take_executed_reads(),
-            digest: applier.take_digest(),
+            digest: applier.take_digest().map(Box::new),
             halt,
         }
     }
@@ -144,7 +145,7 @@ impl ApplyProgress {
     fn merge_earlier(&mut self, earlier: Self) {
         // The index moves backwards while the state from before a panic is being restored.
         self.applied = self.applied.max(earlier.applied);
-        self.digest = self.digest.or(earlier.digest);
+        self.digest = self.digest.take().or(earlier.digest);
         if let Some(mut reads) = earlier.reads {
             reads.merge(self.reads.take().unwrap_or_default());
             self.reads = Some(reads);

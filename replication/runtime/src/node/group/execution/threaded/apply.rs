@@ -368,9 +368,10 @@ impl ApplyThread {
     fn publish_progress(&mut self, now: Instant) {
         let mut progress = ApplyProgress::take_from(&mut self.applier, now);
         let previous_report = std::mem::replace(&mut self.published_report, progress.apply_report);
-        let previous_halt = std::mem::replace(&mut self.published_halt, progress.halt);
+        let halt = progress.halt.as_deref().copied();
+        let previous_halt = std::mem::replace(&mut self.published_halt, halt);
         let mut is_urgent = progress.digest.is_some()
-            || progress.halt != previous_halt
+            || halt != previous_halt
             || progress.apply_report.is_urgent_after(&previous_report);
         is_urgent |= progress
             .reads
