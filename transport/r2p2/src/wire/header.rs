@@ -67,7 +67,7 @@ pub struct Header {
 
 impl Header {
     /// Parses a packet's header. Fails if an extension is malformed or repeated.
-    #[inline]
+    #[inline(always)]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
         if packet.header_len() == HEADER_LEN {
             return Ok(Self::of_packet(packet, Extensions::default()));

@@ -39,7 +39,6 @@ fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
         now,
         config,
         intake,
-        bodies,
         execution,
         time,
         out,
@@ -54,14 +53,11 @@ fn dispatch_request(parts: &mut Parts, request: &mut ClientRequest) {
         return;
     }
 
-    let mut entry = intake.entry_for(head, &body, config.me.node(), *now);
-    // Sessions already deduplicate writes, so only reads are worth hashing.
-    if entry.read_only && head.session.is_some() {
-        entry.request.identity = bodies.identity_of(head, &body);
-        if execution.has_queued_read(&entry.request) {
-            out.counters_mut().requests_duplicate += 1;
-            return;
-        }
+    let entry = intake.entry_for(head, &body, config.me.node(), *now);
+    // Sessions already deduplicate writes.
+    if entry.read_only && execution.has_queued_read(&entry.request) {
+        out.counters_mut().requests_duplicate += 1;
+        return;
     }
 
     if !time.admit_unreplicated(*now, execution, out)

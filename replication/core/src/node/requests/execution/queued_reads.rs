@@ -12,31 +12,33 @@ use r2p2::Digest;
 use crate::collections::digest_map::DigestMap;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
+use crate::mixing::mix;
 
 #[derive(Default)]
 pub(super) struct QueuedReads {
     by_index: VecDeque<Read>,
-    identities: DigestMap<()>,
+    names: DigestMap<()>,
 }
 
 struct Read {
     index: LogIndex,
-    identity: Digest,
+    name: Digest,
 }
 
 impl QueuedReads {
     #[inline]
     pub(super) fn add(&mut self, index: LogIndex, entry: &Entry) {
-        if entry.read_only && entry.request.session.is_some() {
-            let identity = entry.request.identity;
-            self.by_index.push_back(Read { index, identity });
-            self.identities.insert(identity, ());
+        if entry.read_only
+            && let Some(name) = name_of(&entry.request)
+        {
+            self.by_index.push_back(Read { index, name });
+            self.names.insert(name, ());
         }
     }
 
     #[inline]
     pub(super) fn contains(&self, head: &RequestHead) -> bool {
-        !self.by_index.is_empty() && self.identities.contains_key(&head.identity)
+        !self.by_index.is_empty() && name_of(head).is_some_and(|it| self.names.contains_key(&it))
     }
 
     /// Forgets the reads up to `index`.
@@ -47,8 +49,17 @@ impl QueuedReads {
         while let Some(read) = self.by_index.front()
             && read.index <= index
         {
-            self.identities.remove(&read.identity);
+            self.names.remove(&read.name);
             self.by_index.pop_front();
         }
     }
+}
+
+/// A client could make names collide, but only within its own key and the applier's window. So this
+/// needs no keyed hash, which would cost 2% of a read.
+#[inline]
+fn name_of(head: &RequestHead) -> Option<Digest> {
+    let session = head.session?;
+    let hash = mix(&[session.client, session.seq]);
+    Some(Digest(u128::from(head.key) << 64 | u128::from(hash)))
 }

@@ -344,7 +344,7 @@ impl Intake {
             }));
         }
 
-        // Without a log only reads need an identity, which they get once classified.
+        // Without a log, no request needs an identity.
         if self.config.mode != Mode::Unreplicated {
             head.identity = bodies.identity_of(&head, &request.body);
         }
