@@ -368,6 +368,9 @@ fn recent_seeds_are_clean() {
         18_442_254_659_316_758_911,
         // An audit saw a newer checkpoint, which damage had hidden from the node.
         18_442_246_722_972_682_996,
+        // Diverged followers with full logs refused the requests before a halted leader's verdict.
+        304_688_446_271,
+        555_217_233_898,
     ];
     for seed in sample(seeds, 2) {
         let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());

@@ -116,6 +116,9 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
             snapshot_store::compare_state_hashes(parts);
         }
         (Message::ExecutionReport(report), Some(_)) => verdicts::handle_report(parts, from, report),
+        (Message::ExecutionReport(_), None) if is_current_term => {
+            verdicts::handle_leader_report(parts, from);
+        }
         (Message::Stands(index), _) if is_current_term => verdicts::handle_stands(parts, index),
         (other, _) => handle_snapshot_transfer(parts, from, other),
     }

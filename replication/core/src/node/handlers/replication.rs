@@ -315,7 +315,8 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, mut a
             .expect_skips(std::mem::take(&mut append.skips));
     }
 
-    let is_full = |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
+    let is_full =
+        |follower: &Follower| follower.is_full(parts.now, parts.replica.raft(), &parts.execution);
     parts.follower.record_arrival(&append, is_full);
     append_entries(parts, from, append);
 
@@ -392,7 +393,9 @@ fn append_entries(parts: &mut Parts, from: MemberId, append: Append) -> bool {
         parts.snapshots.disk().held_after(),
     );
 
-    let is_full = parts.follower.is_full(parts.raft(), &parts.execution);
+    let is_full = parts
+        .follower
+        .is_full(parts.now, parts.raft(), &parts.execution);
     let prepared =
         parts
             .follower

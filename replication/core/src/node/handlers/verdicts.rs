@@ -16,11 +16,29 @@ pub(crate) fn report(parts: &mut Parts) {
     }
     let report = parts.execution.report(raft);
     if parts.leader.is_some() {
+        if parts.execution.stuck_at().is_some() {
+            tell_followers(parts, report);
+        }
         handle_report(parts, parts.config.me, report);
     } else if let Some(leader) = raft.leader()
         && parts.execution.should_send(parts.now, report, raft)
     {
         context!(parts).send(leader.node(), &Message::ExecutionReport(report));
+    }
+}
+
+/// Our verdict may be stuck behind requests that followers with full logs refuse.
+fn tell_followers(parts: &mut Parts, report: ExecutionReport) {
+    let me = parts.config.me;
+    let members = Vec::from_iter(parts.raft().membership().members.keys().copied());
+    for member in members.into_iter().filter(|member| *member != me) {
+        context!(parts).send(member.node(), &Message::ExecutionReport(report));
+    }
+}
+
+pub(super) fn handle_leader_report(parts: &mut Parts, from: MemberId) {
+    if parts.raft().leader() == Some(from) {
+        parts.follower.handle_leader_halted(parts.now);
     }
 }
 

@@ -92,6 +92,8 @@ struct TermState {
     unreported_since: Option<Instant>,
     ids_forwarded_at: Option<Instant>,
     appended_at: Option<Instant>,
+    /// Until when the leader counts as halted, after it has said so.
+    leader_halted_until: Instant,
     /// Arm id of the aggregator to acknowledge through, or 0 to acknowledge directly.
     arm: u64,
     last_aggregated: AggregatedAck,
@@ -471,7 +473,7 @@ impl Follower {
     ///
     /// Uncommitted entries don't count, because the leader bounds them and it takes further Appends
     /// to commit them.
-    pub(crate) fn is_full(&self, raft: &Consensus, execution: &Execution) -> bool {
+    pub(crate) fn is_full(&self, now: Instant, raft: &Consensus, execution: &Execution) -> bool {
         let log = raft.log();
         let limits = &self.config.limits;
 
@@ -494,7 +496,13 @@ impl Follower {
             || (backlog > 0 && log.bytes_after(execution.applied()) >= bytes_max);
         // An announced decision is committed, so only so many entries precede it. Our limits may be
         // lower than those of the members that accepted them, but nothing else would free the log.
-        is_full && !execution.awaits_decision(raft)
+        // Likewise, a halted leader's log stops growing, and ends with the verdict that it needs.
+        is_full && !execution.awaits_decision(raft) && now >= self.term_state.leader_halted_until
+    }
+
+    /// Handles the report that a halted leader sends on every tick.
+    pub(crate) fn handle_leader_halted(&mut self, now: Instant) {
+        self.term_state.leader_halted_until = now + 4 * self.config.timing.tick;
     }
 
     /// Buffers an Append that is waiting for a predecessor or a body, dropping one if the buffer is
@@ -1241,7 +1249,7 @@ mod tests {
 
     /// Delivers an Append from the leader, and returns the index that the follower acknowledges.
     fn deliver(parts: &mut Parts, follower: &mut Follower, append: Append) -> LogIndex {
-        let is_full = follower.is_full(parts.replica.raft(), &parts.execution);
+        let is_full = follower.is_full(START, parts.replica.raft(), &parts.execution);
         let prepared =
             follower.prepare_append(append, is_full, &mut parts.bodies, context!(parts, START));
         if let Some((prefix, prepared_append)) = prepared {
