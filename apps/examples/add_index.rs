@@ -1,6 +1,19 @@
 //! Version 2 of a service, which adds an index to a large table while it keeps serving.
 //!
-//! See docs/guide/recipes.md#add-an-index-to-a-large-table. Version 1 is in the tests.
+//! Version 1, which is in the tests, keeps orders by id. Version 2 must list those of one customer.
+//!
+//! 1. **Add the index and a cursor** as new fields, and raise `VERSION`. The cursor is replicated
+//!    state, so the work survives restarts and leader changes.
+//! 2. **Maintain the index in every write,** once version 2 is active. Do so on both sides of the
+//!    cursor: the backfill never returns to a row behind it, and it does no harm if a row ahead of
+//!    it is indexed twice.
+//! 3. **Start a timer in `upgraded`,** and index one batch each time that it fires. Requests wait
+//!    meanwhile, so keep a batch small, and limit its bytes too if your rows can be large.
+//! 4. **Don't read the index until it's complete,** because a partial answer would look like a
+//!    correct one. Return an error, or fall back on a scan if version 1 used one.
+//!
+//! A cluster that is founded at version 2 never calls `upgraded`. Its cursor is `None` from the
+//! start, which is right, because its writes have indexed every order.
 //!
 //! ```console
 //! $ cargo test --example add_index

@@ -1,6 +1,23 @@
 //! A job queue whose workers wait for a job without polling.
 //!
-//! See docs/guide/recipes.md#workers-that-wait-for-a-job.
+//! A worker that finds no job is registered, and gets an event when there is one. The event is only
+//! a *hint* to ask again, and never carries the job, because events are lost when a session ends.
+//!
+//! 1. **Look for a job and register in the same write.** If these were separate calls, a job could
+//!    arrive between them, and no worker would be woken.
+//! 2. **Wake one worker for each job,** wherever a job becomes ready. Waking all of them would be
+//!    correct too, but a thousand idle workers would then send a thousand writes for every job.
+//! 3. **Pass the hint on if a worker disappears,** because it may crash after it was woken, while
+//!    others still wait.
+//! 4. **Lease the job,** so that it returns to the queue if its worker crashes, or never gets the
+//!    reply to `take`. The lease belongs to a token rather than to the session, because a busy
+//!    worker's session may expire. Timers can be late, so `finish` also checks `is_timer_overdue`.
+//! 5. **In the worker, ask again after anything that ends the wait.** `Missed` means that the hint
+//!    may have been dropped, and after `SessionEnded` the service has forgotten the worker. A hint
+//!    that arrives before `next_event` is called stays queued.
+//!
+//! `session_expiry` keeps the session alive while the worker waits, and reveals a crash within
+//! seconds. `WAIT_MAX` is a last resort for a woken worker that keeps its session but never asks.
 //!
 //! ```console
 //! $ cargo run --release --example jobs -- up

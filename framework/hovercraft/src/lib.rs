@@ -84,10 +84,11 @@
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
 //! | Expensive requests | `docs/guide/parallel.md` | [`Table::read_view`] |
-//! | Hand-written and byte-level services | `docs/guide/trait.md` | [`Service`], [`service`](mod@service) |
 //! | Upgrading a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
 //! | Testing | `docs/guide/test-your-service.md` | [`testing`] |
-//! | Custom network I/O | `docs/guide/datapaths.md` | [`datapath`] |
+//!
+//! Two modules are their own guide: [`service`](mod@service) for hand-written and byte-level
+//! services, and [`datapath`] for custom network I/O.
 //!
 //! Citations of the protocol specification, such as docs/internals/protocol/clusters.md#timelines,
 //! are optional background. Run `deploy/release/book` in a checkout to build these pages as a book.

@@ -7,8 +7,54 @@
 //! 3. [Register](Provider::register) a [`Provider`] before the configuration is loaded.
 //! 4. Select it by name with the `datapath` configuration key.
 //!
+//! Every command of your binary then accepts that name. Other binaries don't know it, so give them
+//! a configuration without the key. The `memory_datapath` example is a small, complete datapath.
+//!
 //! The `xdp` feature provides a kernel-bypass datapath. See `docs/operations/kernel-bypass.md` for
 //! how to use it, and when to call [`drop_capabilities`].
+//!
+//! # What a datapath does
+//!
+//! The interface deals only in UDP payloads and addresses, so headers, checksums, routes, ARP, NDP
+//! and multicast MAC addresses are up to you. Payloads between machines never exceed
+//! `limits.packet_max`, which by default fits in an Ethernet frame.
+//!
+//! Read your addresses from the sockets in the [`Setup`], and receive the traffic of any multicast
+//! group among them. If the kernel doesn't have your NIC's address, set `listen = "0.0.0.0"` or
+//! assign the address to a dummy interface. A process opens several datapaths, and `doctor` opens
+//! one with no sockets. They have to share the NIC, so keep shared state in the [`Provider`]'s
+//! closure and steer packets by destination port.
+//!
+//! Async clients, `http` and the Redis front end run their own event loops, so they need
+//! [`Datapath::descriptor`]. You can combine several sources into one descriptor with epoll.
+//!
+//! # Avoiding copies
+//!
+//! To receive without copying, implement [`Buffer`] for your NIC's frames and pass each to
+//! [`ReceiveBatch::lend`]. A frame is decrypted in place, and given back on the same thread before
+//! the next wait. A node holds up to 1,536 buffers in each iteration of its event loop, so if your
+//! pool runs low, copy with [`ReceiveBatch::push_received`] instead. Report a frame's arrival time
+//! if you know it, as `clock.now()` minus its age.
+//!
+//! Outgoing packets are never built in the datapath's memory, so a NIC that can only send from
+//! there, as with AF_XDP, costs one copy.
+//!
+//! # Kernel bypass
+//!
+//! If only one process can use the NIC, or opening it needs privileges, use
+//! [`Provider::bypassing`], as the `r2p2-xdp` crate does. The rules for `xdp` then apply: only
+//! nodes, network roles and clients that set `client.datapath` use your datapath, and it can't be
+//! combined with `insecure` or `sessionless_clients`.
+//!
+//! - Serve the sockets in the [`Setup`] too, because traffic from the same machine, such as that of
+//!   `status` and the node's own clients, arrives there and never reaches the NIC.
+//! - Metrics, DNS, the multicast probe and the TCP connections that detect crashes still go through
+//!   the kernel.
+//! - AF_XDP bypasses nftables, so inject network faults at the switch.
+//! - Generic XDP merges or drops the batched sends of the `linux` datapath on a virtual link. Run
+//!   `ethtool -K DEVICE tx-udp-segmentation off`, or switch those senders to `portable`.
+//! - veth leaves UDP checksums incomplete. Don't verify them there, but compute one for every frame
+//!   that you send.
 //!
 //! # Examples
 //!

@@ -10,7 +10,7 @@ use super::{
 ///
 /// Most applications let `#[hovercraft::service]` implement this trait from their methods, and add
 /// only callbacks such as [`timer`](Self::timer). Implement it yourself for a generic or
-/// [partitioned](super::ParallelService) service (`docs/guide/trait.md` in the source repository).
+/// [partitioned](super::ParallelService) service, as the `hovercraft::service` module explains.
 ///
 /// Every node runs a replica of the service. Writes go through a shared log, so all replicas
 /// execute them in the same order, and one replica answers the client. A read runs on a single
