@@ -17,9 +17,9 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The replicas need this decision if they differ while they run different builds, while a missing
 /// node leaves them without a majority, or before they can switch to format 2.
 ///
-/// The chosen node becomes the leader, and the others replace their state with its snapshot. To
-/// keep their state for investigation, first run `hovercraft cluster backup --from` for each of
-/// them.
+/// The chosen node becomes the leader, and the others replace their state with its snapshot. A
+/// durable node keeps its former state in `disputed-state`. In memory mode, first run `hovercraft
+/// cluster backup --from` for each node whose state you want to examine.
 ///
 /// This command never overrules a majority. To continue from a replica that differs from the
 /// majority, stop the other nodes and run `hovercraft cluster recover`.

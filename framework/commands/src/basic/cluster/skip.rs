@@ -8,8 +8,9 @@ use crate::output::Failure;
 /// Skip a log entry that makes the service panic.
 ///
 /// The nodes log the index of such an entry. Once it is skipped, no node executes it and its client
-/// receives an error. You cannot skip an entry that any node has executed or may have executed, or
-/// one that changes the service's version.
+/// receives an error. Every member must answer, and you cannot skip an entry that one of them has
+/// executed, or one that changes the service's version. If a build that no longer runs has answered
+/// the call, skipping it loses that write.
 ///
 /// A node that no longer has the log since its last snapshot in memory exits, and skips the entry
 /// when it restarts. The command times out if nothing restarts such nodes.
