@@ -51,7 +51,8 @@ impl Histogram {
             Some(sum) => *sum += u64::from(count),
             None => self.add_bucket(bucket, count),
         }
-        self.sum_ns += nanos as f64 * f64::from(count);
+        // Converting from a signed integer takes one instruction instead of six.
+        self.sum_ns += i64::try_from(nanos).unwrap_or(i64::MAX) as f64 * f64::from(count);
     }
 
     #[cold]
