@@ -15,8 +15,12 @@ pub(crate) fn report(parts: &mut Parts) {
         return;
     }
     let report = parts.execution.report(raft);
-    if parts.leader.is_some() {
-        if parts.execution.stuck_at().is_some() {
+    if let Some(leader) = &mut parts.leader {
+        let is_halted = parts.execution.halt().is_some();
+        // Without a quorum we must stay silent, so that the others elect a successor.
+        if leader.verdicts_mut().is_blocked(parts.now, is_halted, raft)
+            && leader.has_quorum(parts.now, raft)
+        {
             tell_followers(parts, report);
         }
         handle_report(parts, parts.config.me, report);

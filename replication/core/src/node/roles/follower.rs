@@ -92,7 +92,7 @@ struct TermState {
     unreported_since: Option<Instant>,
     ids_forwarded_at: Option<Instant>,
     appended_at: Option<Instant>,
-    /// Until when the leader counts as halted, after it has said so.
+    /// Until when we accept everything, because the leader is waiting for its verdict.
     leader_halted_until: Instant,
     /// Arm id of the aggregator to acknowledge through, or 0 to acknowledge directly.
     arm: u64,
@@ -500,7 +500,7 @@ impl Follower {
         is_full && !execution.awaits_decision(raft) && now >= self.term_state.leader_halted_until
     }
 
-    /// Handles the report that a halted leader sends on every tick.
+    /// Handles the report that a leader sends on every tick while it can't commit its verdict.
     pub(crate) fn handle_leader_halted(&mut self, now: Instant) {
         self.term_state.leader_halted_until = now + 4 * self.config.timing.tick;
     }

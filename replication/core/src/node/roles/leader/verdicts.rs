@@ -23,6 +23,8 @@ pub(crate) struct Verdicts {
     reports: BTreeMap<MemberId, Received>,
     /// Members only report their build while the log names several, so they need time after that.
     builds_changed_at: Instant,
+    /// The commit index, and since when it has kept us from a verdict.
+    blocked: Option<(LogIndex, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +42,7 @@ impl Verdicts {
             elected_at: now,
             reports: BTreeMap::new(),
             builds_changed_at: now,
+            blocked: None,
         }
     }
 
@@ -48,6 +51,16 @@ impl Verdicts {
         let since = earlier.map_or(now, |it| it.since);
         let at = now;
         self.reports.insert(from, Received { report, at, since });
+    }
+
+    /// Whether we need a verdict, but have been unable to commit anything for [`SILENCE`]. After a
+    /// restart, an uncommitted verdict stops us before the entry, so we need it without halting.
+    pub(crate) fn is_blocked(&mut self, now: Instant, is_halted: bool, raft: &Consensus) -> bool {
+        let (log, commit) = (raft.log(), raft.commit());
+        let waits = commit < log.last() && (is_halted || log.has_later_decision(commit));
+        let earlier = self.blocked.filter(|(index, _)| *index == commit);
+        self.blocked = waits.then(|| earlier.unwrap_or((commit, now)));
+        self.blocked.is_some_and(|(_, at)| now.since(at) >= SILENCE)
     }
 
     /// Forgets old reports. Returns the builds to log, unless those are the `logged` ones.
