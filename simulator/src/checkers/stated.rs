@@ -129,9 +129,12 @@ impl Stated {
         (term, index): (Option<Term>, LogIndex),
         request: &RequestHead,
     ) -> Result {
-        let stated = request
-            .session
-            .and_then(|session| self.operations.get(&session.into()));
+        // An intruder's read may name a session that is opened only later, by someone else.
+        let stated = request.session.and_then(|session| {
+            let stated = self.operations.get(&session.into())?;
+            self.is_sender(stated, session.client, request)
+                .then_some(stated)
+        });
         let Some(&SentRequest {
             executed_before: after,
             newest,
@@ -160,6 +163,14 @@ impl Stated {
         }
     }
 
+    /// Whether `request` came from the client that sent `stated` in `session`.
+    fn is_sender(&self, stated: &SentRequest, session: u64, request: &RequestHead) -> bool {
+        request.client == stated.from
+            || self
+                .translated
+                .contains(&(session, request.rid, request.client))
+    }
+
     /// Checks that an executed entry matches what its client sent. Requests from outside the
     /// simulated world are ignored.
     pub fn check_applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
@@ -178,11 +189,7 @@ impl Stated {
 
         let least = stated.first_unacked_min;
         let most = stated.first_unacked_max;
-        let is_known_address = request.client == stated.from
-            || self
-                .translated
-                .contains(&(session.client, request.rid, request.client));
-        if is_known_address
+        if self.is_sender(stated, session.client, request)
             && request.rid == stated.rid
             && (least..=most).contains(&session.first_unacked)
         {

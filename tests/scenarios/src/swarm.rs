@@ -371,6 +371,8 @@ fn recent_seeds_are_clean() {
         // Diverged followers with full logs refused the requests before a halted leader's verdict.
         304_688_446_271,
         555_217_233_898,
+        // A check took an intruder's read for that of the client that later got its session id.
+        61_812_406_521,
     ];
     for seed in sample(seeds, 2) {
         let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());
