@@ -160,7 +160,8 @@ pub(super) fn long_call_remedy(report: &StatusReport) -> Option<String> {
 
 pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
     if report.has_upgrade_failed() {
-        "This entry changes the version. Read the log, and install a binary with a fixed migration."
+        "This entry changes the version. Read the log, and install a binary whose migration or \
+         `upgraded` is fixed."
             .to_owned()
     } else {
         format!(

@@ -173,7 +173,7 @@ impl StoredState {
             })?;
             applier.try_upgrade(&own_version).map_err(|error| {
                 format!(
-                    "cannot migrate the state to version {}: {error}",
+                    "cannot upgrade the state to version {}: {error}",
                     own_version.version()
                 )
             })
