@@ -47,7 +47,7 @@ impl Divergence {
         // A node that can't finish its replay needs another member's state.
         let counters = node.counters();
         let is_stuck = node.damaged_at().is_some()
-            || counters.states_diverged + counters.halts + counters.recoveries > 0;
+            || states_given_up(node) + counters.halts + counters.recoveries > 0;
         self.unchecked_until
             .take_if(|until| applied >= *until || is_stuck);
     }
@@ -57,13 +57,13 @@ impl Divergence {
         if node.diverged_at().is_some() && !self.knew_of_divergence(node) {
             self.untrusted_below = node.applied();
         }
-        self.known_divergences = node.counters().states_diverged;
+        self.known_divergences = states_given_up(node);
     }
 
     /// Whether the node has diverged, and knew that before it produced its current outputs. It can
     /// be repaired and diverge again without being idle in between.
     fn knew_of_divergence(&self, node: &Node) -> bool {
-        node.diverged_at().is_some() && node.counters().states_diverged == self.known_divergences
+        node.diverged_at().is_some() && states_given_up(node) == self.known_divergences
     }
 
     /// Checks that a snapshot or hash doesn't come from a state that the node has given up.
@@ -104,4 +104,8 @@ impl Divergence {
                     (docs/internals/protocol/divergence.md#comparing-with-the-past)";
         require(holds, node, rule, || format!("installed {info:?}"))
     }
+}
+
+fn states_given_up(node: &Node) -> u64 {
+    node.counters().states_diverged + node.counters().states_abandoned
 }

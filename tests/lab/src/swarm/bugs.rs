@@ -474,7 +474,7 @@ impl<'a> Phase<'a> {
             return Ok(());
         };
         let applied = applier.applied();
-        let has_diverged = node.counters().states_diverged > 0;
+        let has_diverged = node.counters().states_diverged + node.counters().states_abandoned > 0;
         let is_repaired = node.counters().states_repaired > 0;
         let has_skipped = !applier.settings().skipped.is_empty();
 

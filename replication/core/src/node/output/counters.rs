@@ -321,7 +321,10 @@ r2p2::counters! {
     halts,
     /// Times that this replica's state diverged from the majority.
     states_diverged,
-    /// Times that a diverged state was replaced with another member's snapshot.
+    /// Times that this replica gave up its state because a call failed on only some members, as
+    /// happens while a fix is rolled out.
+    states_abandoned,
+    /// Times that a diverged or abandoned state was replaced with another member's snapshot.
     states_repaired,
     /// Service version changes proposed.
     versions_proposed,

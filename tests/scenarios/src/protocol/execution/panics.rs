@@ -73,7 +73,10 @@ fn a_typed_service_needs_neither_a_disk_nor_its_old_entries() {
     }
     assert_eq!(call(&mut s, Trip(11)), End::Dropped);
     assert_eq!(notes(&mut s), Vec::from_iter(1..=10));
-    assert_eq!(s.total(|counters| counters.states_diverged), 0);
+    assert_eq!(
+        s.total(|counters| counters.states_diverged + counters.states_abandoned),
+        0
+    );
 }
 
 #[test]
@@ -120,7 +123,10 @@ fn a_failed_write_leaves_its_idempotency_key_unused() {
     s.run_for(SECOND);
     s.restart_all(MS);
     assert_eq!(call(&mut s, keyed(Note(2))), noted(2));
-    assert_eq!(s.total(|counters| counters.states_diverged), 0);
+    assert_eq!(
+        s.total(|counters| counters.states_diverged + counters.states_abandoned),
+        0
+    );
 }
 
 #[test]
@@ -132,7 +138,7 @@ fn a_silent_member_is_presumed_to_panic_too() {
 
     s.node_mut(silent).restart_with(FIXED);
     assert_eq!(notes(&mut s), [2]);
-    assert_eq!(s.counters(silent).states_diverged, 0);
+    assert_eq!(s.counters(silent).states_repaired, 0);
 }
 
 #[test]
@@ -222,6 +228,8 @@ fn a_write_that_one_member_executes_stands_against_the_majority() {
         assert_eq!(call(&mut s, Trip(1)), noted(1));
         assert_eq!(notes(&mut s), [1], "{kind:?}");
         assert_eq!(s.total(|counters| counters.states_repaired), 2);
+        // That would page the operator who is rolling out the fix.
+        assert_eq!(s.total(|counters| counters.states_diverged), 0);
     }
 }
 
@@ -507,7 +515,10 @@ fn the_number_of_verdicts_has_no_limit() {
     s.host_mut(replaced).settings_mut().program = FIXED;
     s.node_mut(replaced).join();
     assert_eq!(notes(&mut s), [0]);
-    assert_eq!(s.total(|counters| counters.states_diverged), 0);
+    assert_eq!(
+        s.total(|counters| counters.states_diverged + counters.states_abandoned),
+        0
+    );
 }
 
 #[test]

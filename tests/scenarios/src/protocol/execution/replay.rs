@@ -61,7 +61,7 @@ fn one_node_with_changed_behaviour_stops_and_a_build_with_the_same_behaviour_doe
     c.until_healthy();
     assert_eq!(
         c.all()
-            .map(|id| c.s.counters(id).states_diverged)
+            .map(|id| c.s.counters(id).states_diverged + c.s.counters(id).states_abandoned)
             .sum::<u64>(),
         0
     );

@@ -925,18 +925,24 @@ impl Divergence {
         );
         // The cause is known, and the caller may keep repeating it until a rollout has finished.
         self.next_repair_at = cx.now;
-        self.quarantine(index, repair_min, cx.out);
+        cx.counters().states_abandoned += 1;
+        self.distrust_state(index, repair_min, cx.out);
+    }
+
+    /// Like [`distrust_state`](Self::distrust_state), for a difference that an operator must explain.
+    fn quarantine(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {
+        out.counters_mut().states_diverged += 1;
+        self.distrust_state(index, repair_min, out);
     }
 
     /// Stops using a state that diverged at `index`. Only snapshots from `repair_min` on may
     /// replace it.
-    fn quarantine(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {
+    fn distrust_state(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {
         verify!(
             repair_min >= index,
             "a snapshot from before the difference repairs nothing"
         );
 
-        out.counters_mut().states_diverged += 1;
         self.diverged_at = Some(index);
         self.end_disputes();
         // With this further reason to distrust our state, we must not return to it.
