@@ -83,6 +83,10 @@ impl<R> Throttle<R> {
 
     /// Returns the penalty that applies to one of the request's operations.
     pub(super) fn culprit_of(&self, head: &RequestHead, body: &[u8]) -> Option<Culprit> {
+        // Its body is a ClientHello, whose first byte names no method.
+        if head.opens_session() {
+            return None;
+        }
         let culprit = |body: &[u8]| {
             let culprits = [(head.key, body.first().copied()), (head.key, None)];
             culprits
@@ -188,5 +192,16 @@ mod tests {
         assert_eq!(culprit_of(7, &[1, 9]), Some(CULPRIT));
         assert_eq!(culprit_of(7, &[2, 1]), None);
         assert_eq!(culprit_of(8, &[1, 9]), None);
+
+        let opening = RequestHead {
+            key: 7,
+            session: Some(r2p2::wire::Session {
+                client: 0,
+                seq: 5,
+                first_unacked: 0,
+            }),
+            ..RequestHead::NONE
+        };
+        assert_eq!(throttle.culprit_of(&opening, &[1, 9]), None);
     }
 }
