@@ -373,6 +373,10 @@ fn recent_seeds_are_clean() {
         555_217_233_898,
         // A check took an intruder's read for that of the client that later got its session id.
         61_812_406_521,
+        // A leader that had halted again never passed the verdicts that it had obeyed, so no call
+        // could stand on its state.
+        780_478_284_730,
+        18_442_241_736_964_864_385,
     ];
     for seed in sample(seeds, 2) {
         let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());

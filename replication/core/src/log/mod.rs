@@ -267,10 +267,19 @@ impl Log {
             .map(|((index, _), skip)| (*index, *skip))
     }
 
+    /// Yields the skips of entries up to `index` that later entries decide.
+    pub(crate) fn later_decisions(
+        &self,
+        index: LogIndex,
+    ) -> impl Iterator<Item = (LogIndex, Skip)> {
+        let skips = self.skips.range(..=(index, LogIndex::MAX));
+        let later = skips.filter(move |((_, decided_at), _)| *decided_at > index);
+        later.map(|((entry, _), skip)| (*entry, *skip))
+    }
+
     /// Whether an entry after `index` decides to skip something up to `index`.
     pub fn has_later_decision(&self, index: LogIndex) -> bool {
-        let mut skips = self.skips.range(..=(index, LogIndex::MAX));
-        skips.any(|((_, decided_at), _)| *decided_at > index)
+        self.later_decisions(index).next().is_some()
     }
 
     /// The first entry from which on we know all skips.

@@ -62,7 +62,11 @@ pub(super) fn handle_report(parts: &mut Parts, from: MemberId, report: Execution
     leader.verdicts_mut().record(now, from, report);
 
     if let Execution::Halted(failed) = report.execution
-        && leader.stands(&failed, parts.execution.applied(), raft)
+        && leader.stands(
+            &failed,
+            parts.execution.applied_as_decided(raft.log()),
+            raft,
+        )
     {
         if from == parts.config.me {
             handle_stands(parts, failed.index);

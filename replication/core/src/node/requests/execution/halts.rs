@@ -180,6 +180,12 @@ impl Halts {
         skipped.is_some_and(|it| it.contains(parts) || is_final(it))
     }
 
+    /// Whether no decision that is still ahead of us will reject our state at `applied`.
+    pub(super) fn has_obeyed_all(&self, applied: LogIndex, log: &Log) -> bool {
+        let mut decisions = log.later_decisions(applied);
+        decisions.all(|(index, parts)| self.has_obeyed(index, parts, log))
+    }
+
     /// Returns an entry that we haven't skipped as the settings entry at `index` demands.
     pub(super) fn find_disobeyed(&mut self, index: LogIndex, log: &Log) -> Option<LogIndex> {
         while let Some(oldest) = self.skipped.first_entry()

@@ -238,6 +238,11 @@ impl Execution {
             && self.dispatched <= self.stored_at_start + window
     }
 
+    /// Returns the applied index, unless we have executed a call that the log drops.
+    pub(crate) fn applied_as_decided(&self, log: &Log) -> Option<LogIndex> {
+        Some(self.applied).filter(|applied| self.halts.has_obeyed_all(*applied, log))
+    }
+
     /// Describes our execution to the leader.
     pub(crate) fn report(&self, raft: &Consensus) -> ExecutionReport {
         // The leader would take a halt despite the verdict for a failure that it doesn't share.

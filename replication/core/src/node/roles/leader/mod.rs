@@ -150,7 +150,12 @@ impl Leader {
     }
 
     /// See [`Verdicts::stands`].
-    pub(crate) fn stands(&self, failed: &FailedCalls, applied: LogIndex, raft: &Consensus) -> bool {
+    pub(crate) fn stands(
+        &self,
+        failed: &FailedCalls,
+        applied: Option<LogIndex>,
+        raft: &Consensus,
+    ) -> bool {
         self.verdicts
             .stands(failed, applied, self.followers(), raft)
     }

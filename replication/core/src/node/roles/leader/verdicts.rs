@@ -84,26 +84,25 @@ impl Verdicts {
     }
 
     /// Whether a member has executed the entry that `failed` is about, in a way that its reporter
-    /// can't follow.
+    /// can't follow. `applied` is our own index, unless a verdict rejects our state.
     pub(super) fn stands(
         &self,
         failed: &FailedCalls,
-        applied: LogIndex,
+        applied: Option<LogIndex>,
         followers: &Followers,
         raft: &Consensus,
     ) -> bool {
+        // No node could fetch the state of a member that is about to replace it. That includes a
+        // follower that may yet find that it has executed a dropped call. One that can't get that
+        // far, because it has halted again, becomes the leader and then knows for itself.
         let applied_by = |member: MemberId| match followers.get(member) {
-            Some(follower) => follower.reported().applied(),
-            None if member == self.me => applied,
-            None => 0,
+            Some(follower) => Some(follower.reported().applied())
+                .filter(|applied| !raft.log().has_later_decision(*applied)),
+            None => applied.filter(|_| member == self.me),
         };
-        // No node could fetch the state of a member that is about to replace it. That includes one
-        // that may yet find that it has executed a dropped call.
         let has_executed = |member: &MemberId| {
-            let applied = applied_by(*member);
-            applied >= failed.index
+            applied_by(*member) >= Some(failed.index)
                 && self.execution_of(*member) != Execution::Diverged
-                && !raft.log().has_later_decision(applied)
         };
         // The settings may still list a verdict that has been compacted.
         let listed = raft.settings().skipped.get(&failed.index).copied();
