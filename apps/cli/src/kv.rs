@@ -523,7 +523,7 @@ impl Store {
 fn missed_changes(count: u64) -> Failure {
     Failure::new(format!("changes are missing (at least {count})"))
         .means(format!(
-            "The cluster discarded them. It keeps only the latest {} MiB of unacknowledged \
+            "The cluster discarded them. It keeps at most {} MiB of unacknowledged \
              changes, and none larger than `limits.reply_max`.",
             MESSAGE_BYTES_MAX >> 20
         ))

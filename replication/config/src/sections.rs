@@ -244,7 +244,7 @@ section! {
         /// milliseconds.
         pub hang_timeout_ms: u64 = millis(Timing::default().stuck_after), range 1..=HOUR_MS;
         /// How long an idle session lasts, in seconds of log time. Must exceed the one minute of
-        /// inactivity after which clients open a new session.
+        /// inactivity after which clients first renew their session.
         pub session_expiry_s: u64 = SessionLimits::default().session_expiry.as_secs(),
             range SessionTerms::EXPIRY_MAX.as_secs()..=1 << 32;
         /// Minimum time to wait before services grant locks or leases after a restore, a recovery

@@ -166,9 +166,8 @@ impl<S: Interface> AsyncClient<S> {
     /// the first one, if the cluster still holds them. A subscription that falls 16 MiB behind is
     /// told how many it missed.
     ///
-    /// With [`ClientOptions::session_expiry`] set, the client keeps its session alive even while
-    /// only waiting for events, and reports [`Notification::ContactLost`] if it can't. Otherwise
-    /// the cluster ends the session after a period without operations.
+    /// The client keeps its session alive while a subscription exists. With
+    /// [`ClientOptions::session_expiry`], it also reports [`Notification::ContactLost`] if it can't.
     pub fn subscribe(&self) -> Subscription<S> {
         // Without a queue, the subscription has already ended.
         let mut id = 0;
@@ -358,6 +357,9 @@ impl<S> Drop for Subscription<S> {
     fn drop(&mut self) {
         if let Ok(mut state) = self.driver.shared.running() {
             state.queues.remove(&self.id);
+            if state.queues.is_empty() {
+                state.connection.set_listening(false);
+            }
         }
     }
 }

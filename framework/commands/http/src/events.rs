@@ -45,6 +45,8 @@ pub(crate) fn stream(
     let mut response = Response::new(Body::new(events));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    // By default, nginx holds a response back until its buffer is full.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     // The connection holds a stream slot until it closes, so don't let it be reused.
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
     response

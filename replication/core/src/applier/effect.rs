@@ -91,8 +91,8 @@ r2p2::counters! {
     messages_retransmitted,
     /// Probes sent to clients with unacknowledged events.
     message_probes_sent,
-    /// Events dropped because unacknowledged events exceeded their limit, normally 24 MiB. Clients
-    /// are notified of the loss.
+    /// Events dropped because the unacknowledged ones, or those of one call, exceeded their limit,
+    /// normally 24 MiB. Clients are notified of the loss.
     messages_dropped,
     /// Events dropped for exceeding `reply_max`. Clients are notified of the loss.
     messages_too_long,

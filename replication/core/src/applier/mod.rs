@@ -54,6 +54,7 @@ use crate::membership::Membership;
 use crate::panics::{catch, watch_locations};
 use crate::reasons::{SKIPPED, WRITE_FAILED};
 pub use crate::restore::RestoreError;
+pub use crate::service::events::{MESSAGE_BYTES_MAX, message_bytes_max};
 use crate::service::table::{Meter, scope};
 use crate::service::{
     Caller, Descriptor, Machine, QueryContext, Reply, Rules, SnapshotView, Timers, ViewOffer,
@@ -91,7 +92,6 @@ pub use scheduler::{Job, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
 pub use slow_reads::{SlowRead, VIEWS_PER_WORKER};
 pub use timer_run::TimerRun;
-pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
 /// Sends a packet. The driver must [`stamp`](r2p2::wire::stamp) each packet as it leaves.

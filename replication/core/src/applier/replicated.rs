@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::wire::{Sack, Session, SessionTerms};
+use r2p2::wire::{MESSAGE_COST, Sack, Session, SessionTerms};
 use r2p2::{Handle, Instant};
 
 use super::beacon::{Beacon, CallId, Running, show};
@@ -26,6 +26,7 @@ use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::{mix, mix_bytes};
 use crate::panics::catch;
 use crate::restore::RestoreError;
+use crate::service::events::{is_forgotten, message_bytes_max};
 use crate::service::time_use::Observer;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions,
@@ -922,6 +923,12 @@ impl Replicated {
         counters: &mut ApplierCounters,
         mut deliver: Option<&mut Deliver<'_>>,
     ) {
+        let bytes_max = message_bytes_max(self.settings.reply_max);
+        let limit = (bytes_max, self.settings.service.format());
+        // Each packet has its own copy of the body, and none leaves before we return. Clients ask
+        // for the remaining events, as far as those are kept.
+        let mut sendable = bytes_max.saturating_mul(2);
+
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
             // The end of a hidden session isn't reported, so its events would stay forever.
             let receiver = match self.sessions.owner(client) {
@@ -936,6 +943,9 @@ impl Replicated {
                 // The event still takes a number, so that the client learns that it has missed one.
                 counters.messages_too_long += 1;
                 None
+            } else if is_forgotten(&body) {
+                counters.messages_dropped += 1;
+                None
             } else if guard!(
                 "message-to-unfit-client",
                 !self.sessions.compatibility(client).is_compatible()
@@ -946,14 +956,16 @@ impl Replicated {
                 Some(body)
             };
 
-            let bytes_max = super::message_bytes_max(self.settings.reply_max);
-            counters.messages_dropped += self.unacknowledged.push(client, index, body, bytes_max);
+            counters.messages_dropped += self.unacknowledged.push(client, index, body, limit);
             // Hash the event now, because it may be acknowledged before the next digest.
             self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
 
             if let Some(deliver) = &mut deliver
                 && let Some(message) = self.unacknowledged.first_transmission(client)
+                && let cost = message.body.map_or(0, <[u8]>::len) + MESSAGE_COST
+                && let Some(rest) = sendable.checked_sub(cost)
             {
+                sendable = rest;
                 deliver(&message, receiver);
                 counters.messages_sent += 1;
             }

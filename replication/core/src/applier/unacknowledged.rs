@@ -4,6 +4,7 @@
 //! them and sends *probes*, which tell a client the oldest and newest events kept so that it can
 //! detect losses.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
 use std::time::Duration;
@@ -13,22 +14,15 @@ use r2p2::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 use r2p2::{Handle, Instant, OrderedSlab};
 
 use super::retransmitter::{Backlog, Retransmitter, Round};
+use crate::Format;
 use crate::id::LogIndex;
 use crate::mixing::{mix, mix_bytes};
 use crate::session::SnapshotError;
 use crate::session::fields::{FieldReader, write_body, write_u64s};
 
-/// Limit on the bytes of unacknowledged events, each counted as its body plus [`MESSAGE_COST`].
-///
-/// Beyond it the oldest events are dropped regardless of session, so dead clients can push out
-/// events that live ones still need. A very large `reply_max` [raises](message_bytes_max) the
-/// limit.
-pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
-
-/// Returns [`MESSAGE_BYTES_MAX`], or the size of four maximal events if that is more.
-pub fn message_bytes_max(reply_max: usize) -> usize {
-    MESSAGE_BYTES_MAX.max(reply_max.saturating_mul(4))
-}
+/// What an event adds to its session's backlog, besides its body. With [`MESSAGE_COST`], a few
+/// hundred tiny private events would outweigh a share of a broadcast.
+const BACKLOG_OVERHEAD: usize = 16;
 
 /// Delay before the first probe. An acknowledgement normally takes 10 ms plus two round trips.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -45,7 +39,14 @@ pub(super) struct Unacknowledged {
     bytes: usize,
     hash_sum: u64,
     probes: Probes,
+    /// The sessions that have events, by backlog. It only exists from an eviction until half of the
+    /// space is free again, so that other events don't pay for it.
+    ranking: Option<BTreeSet<Rank>>,
 }
+
+/// The highest rank loses first. Among equals that is the lowest id, which a broadcast has usually
+/// been sent to already.
+type Rank = (usize, Reverse<u64>);
 
 /// One session's events. Exists from its first event until the session closes.
 #[derive(Clone, Debug)]
@@ -56,6 +57,8 @@ struct Queue {
     /// The newest unacknowledged events, in order. Older ones may have been dropped.
     retained: VecDeque<Handle>,
     bytes: usize,
+    /// Like `bytes`, but with [`BACKLOG_OVERHEAD`] for each event.
+    backlog: usize,
     probe: ProbeTimer,
     /// Exists from the first SACK until everything is acknowledged.
     retransmitter: Option<Box<Retransmitter>>,
@@ -120,6 +123,7 @@ impl Queue {
             next_number: next,
             retained: VecDeque::new(),
             bytes: 0,
+            backlog: 0,
             probe: ProbeTimer::default(),
             retransmitter: None,
         }
@@ -146,6 +150,16 @@ impl Queue {
         self.next_number - self.retained.len() as u64
     }
 
+    fn rank(&self, client: u64) -> Option<Rank> {
+        (self.backlog > 0).then_some((self.backlog, Reverse(client)))
+    }
+
+    fn retain(&mut self, message: Message, messages: &mut OrderedSlab<Message>) {
+        self.bytes += message.cost();
+        self.backlog += message.weight();
+        self.retained.push_back(messages.push_back(message));
+    }
+
     fn has_unacknowledged(&self) -> bool {
         self.acknowledged + 1 < self.next_number
     }
@@ -169,6 +183,10 @@ impl Message {
 
     fn cost(&self) -> usize {
         self.body.as_ref().map_or(0, Bytes::len) + MESSAGE_COST
+    }
+
+    fn weight(&self) -> usize {
+        self.cost() - MESSAGE_COST + BACKLOG_OVERHEAD
     }
 
     fn outgoing(&self, first_retained: u64, label: u16) -> Outgoing<'_> {
@@ -198,8 +216,12 @@ impl Unacknowledged {
         client: u64,
         index: LogIndex,
         body: Option<Bytes>,
-        bytes_max: usize,
+        (bytes_max, format): (usize, Format),
     ) -> u64 {
+        if self.bytes < bytes_max / 2 {
+            self.ranking = None;
+        }
+
         let queue = self
             .queues
             .entry(client)
@@ -220,22 +242,29 @@ impl Unacknowledged {
             .wrapping_add(message.hash);
 
         self.bytes += message.cost();
-        queue.bytes += message.cost();
-        queue.retained.push_back(self.messages.push_back(message));
+        let before = queue.rank(client);
+        queue.retain(message, &mut self.messages);
+        rerank(&mut self.ranking, before, queue.rank(client));
 
         let mut dropped = 0;
         while self.bytes > bytes_max
-            && let Some(oldest) = self.messages.front()
+            && let Some(victim) = self.choose_victim(format)
+            && let Some(queue) = self.queues.get_mut(&victim)
+            && let Some(oldest) = queue.retained.pop_front()
         {
-            let client = self.messages.get(oldest).client;
-            // The oldest event overall is also the oldest in its session.
-            if let Some(queue) = self.queues.get_mut(&client) {
-                queue.retained.pop_front();
-            }
             self.remove(oldest);
             dropped += 1;
         }
         dropped
+    }
+
+    /// Returns the session that must give up its oldest event.
+    fn choose_victim(&mut self, format: Format) -> Option<u64> {
+        if format == Format::FIRST {
+            return Some(self.messages.get(self.messages.front()?).client);
+        }
+        let ranking = self.ranking.get_or_insert_with(|| rank_all(&self.queues));
+        ranking.last().map(|&(_, Reverse(client))| client)
     }
 
     /// Returns the newest event, or `None` if the client's buffer may be full and it must wait for
@@ -302,6 +331,7 @@ impl Unacknowledged {
         self.hash_sum = self.hash_sum.wrapping_sub(queue.hash(client));
         self.probes.unscheduled.remove(&client);
         self.probes.due.remove(&queue.probe.scheduled_for(client));
+        rerank(&mut self.ranking, queue.rank(client), None);
         for handle in queue.retained {
             self.remove(handle);
         }
@@ -449,6 +479,13 @@ impl Unacknowledged {
             "the hash and the size of the unacknowledged messages are those of their contents"
         );
 
+        invariant!(
+            self.ranking
+                .as_ref()
+                .is_none_or(|it| *it == rank_all(&self.queues)),
+            "the ranking has the current backlog of each session"
+        );
+
         let Probes { unscheduled, due } = &self.probes;
         for (client, queue) in &self.queues {
             let bytes: usize = queue
@@ -457,7 +494,9 @@ impl Unacknowledged {
                 .map(|kept| self.messages.get(*kept).cost())
                 .sum();
             invariant!(
-                bytes == queue.bytes,
+                bytes == queue.bytes
+                    && bytes
+                        == queue.backlog + queue.retained.len() * (MESSAGE_COST - BACKLOG_OVERHEAD),
                 "session {client} counts {} of {bytes} bytes",
                 queue.bytes
             );
@@ -510,7 +549,10 @@ impl Unacknowledged {
         let message = self.messages.remove(handle);
         self.bytes -= message.cost();
         if let Some(queue) = self.queues.get_mut(&message.client) {
+            let before = queue.rank(message.client);
             queue.bytes -= message.cost();
+            queue.backlog -= message.weight();
+            rerank(&mut self.ranking, before, queue.rank(message.client));
         }
         self.hash_sum = self.hash_sum.wrapping_sub(message.hash);
     }
@@ -579,8 +621,7 @@ impl Unacknowledged {
             let message = Message::new(client, number, index, body);
             table.hash_sum = table.hash_sum.wrapping_add(message.hash);
             table.bytes += message.cost();
-            queue.bytes += message.cost();
-            queue.retained.push_back(table.messages.push_back(message));
+            queue.retain(message, &mut table.messages);
         }
 
         let has_gap_at_end = next_numbers
@@ -593,14 +634,29 @@ impl Unacknowledged {
     }
 }
 
+fn rank_all(queues: &BTreeMap<u64, Queue>) -> BTreeSet<Rank> {
+    let ranks = queues.iter().map(|(client, queue)| queue.rank(*client));
+    ranks.flatten().collect()
+}
+
+fn rerank(ranking: &mut Option<BTreeSet<Rank>>, before: Option<Rank>, after: Option<Rank>) {
+    if let Some(ranking) = ranking {
+        if let Some(before) = before {
+            ranking.remove(&before);
+        }
+        ranking.extend(after);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Buf;
 
     use super::*;
+    use crate::service::events::MESSAGE_BYTES_MAX;
 
     fn push(table: &mut Unacknowledged, client: u64, index: LogIndex, body: Option<Bytes>) -> u64 {
-        table.push(client, index, body, MESSAGE_BYTES_MAX)
+        table.push(client, index, body, (MESSAGE_BYTES_MAX, Format::FIRST))
     }
 
     fn read(from: &mut &[u8]) -> Result<Unacknowledged, SnapshotError> {
@@ -727,6 +783,51 @@ mod tests {
             table.first_transmission(3).is_some(),
             "the client has acknowledged what it has missed"
         );
+    }
+
+    #[test]
+    fn a_broadcast_does_not_push_out_private_events() {
+        const OWNER: u64 = 1;
+        let first_kept = |format: Format| {
+            let mut table = Unacknowledged::default();
+            let limit = (MESSAGE_BYTES_MAX / 10, format);
+            for _ in 0..700 {
+                table.push(OWNER, 5, bytes("own"), limit);
+                for watcher in (2..32).flat_map(|watcher| [watcher; 2]) {
+                    table.push(watcher, 5, bytes("a tick of twenty-six bytes"), limit);
+                }
+            }
+            assert!(table.check().is_ok() && table.usage().1 <= limit.0);
+            table.queues[&OWNER].first_retained()
+        };
+        assert_eq!([Format::FIRST, Format::SECOND].map(first_kept), [433, 1]);
+    }
+
+    proptest::proptest! {
+        /// A replica that has just loaded a snapshot has no ranking.
+        #[test]
+        fn evictions_depend_only_on_the_replicated_state(
+            steps in proptest::collection::vec((0..5_u64, 0..900_usize, 0..10_u8), 1..80),
+        ) {
+            let mut table = Unacknowledged::default();
+            for (client, len, action) in steps {
+                let mut snapshot = Vec::new();
+                table.write(&mut snapshot).unwrap();
+                let mut loaded = read(&mut &snapshot[..]).unwrap();
+                for table in [&mut table, &mut loaded] {
+                    match action {
+                        0 => table.remove_session(client),
+                        1 => table.acknowledge(client, len as u64 / 50),
+                        _ => {
+                            let body = Some(vec![0; len].into());
+                            table.push(client, 5, body, (4000, Format::SECOND));
+                        }
+                    }
+                    assert_eq!(table.check(), Ok(()));
+                }
+                assert!(table.hash() == loaded.hash() && table.usage().1 <= 4000);
+            }
+        }
     }
 
     #[test]

@@ -198,6 +198,11 @@ impl Endpoint {
         self.core.poll_event()
     }
 
+    /// See [`Client::set_listening`].
+    pub fn set_listening(&mut self, is_listening: bool) -> bool {
+        self.core.set_listening(is_listening)
+    }
+
     /// See [`Client::has_event`].
     pub fn has_event(&self) -> bool {
         self.core.has_event()

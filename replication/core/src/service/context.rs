@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::{self, Mistake};
 use super::codec::{Message, encode_event};
+use super::events::BodyBytes;
 use super::random::Random;
 use super::rollback::{
     Attempt, Call, Image, Outcome, Plan, Progress, Stop, Unrestored, identity_of,
@@ -506,6 +507,7 @@ struct Scratch {
     /// Each timer that the call has changed or asked about, as it was just before. Asking only
     /// needs `&self`, hence the lock.
     timer_log: Mutex<Vec<SavedTimer>>,
+    event_bytes: BodyBytes,
     attempt: Attempt,
     is_in_transaction: bool,
     has_rebuilt: bool,
@@ -778,7 +780,7 @@ impl<'a, E> Context<'a, E> {
         for &timer in log.iter().rev() {
             self.effects.timers.restore(timer);
         }
-        self.effects.messages.truncate(start.events);
+        self.truncate_events(start.events);
     }
 
     /// Prepares for executing the call again, after it was undone.
@@ -831,8 +833,12 @@ impl<'a, E> Context<'a, E> {
     }
 
     /// Drops the events that were sent after the first `len`.
+    #[inline]
     pub(super) fn truncate_events(&mut self, len: usize) {
-        self.effects.messages.truncate(len);
+        let Effects {
+            messages, scratch, ..
+        } = self.effects;
+        scratch.event_bytes.truncate(messages, len);
     }
 
     /// Schedules timer `id` for the log time `at`, or reschedules it if it is already pending.
@@ -898,11 +904,18 @@ impl<'a, E> Context<'a, E> {
     /// [`StateMachine`](super::StateMachine).
     ///
     /// The client receives each event once and in order, or is told how many it missed. It misses
-    /// the oldest events if too many are unacknowledged, and any event larger than
-    /// `limits.reply_max`. Events that it hasn't received when its session ends are lost without a
-    /// count, and sending to a closed session is a no-op.
+    /// its oldest events if too many are unacknowledged and its backlog is the largest. It also
+    /// misses any event that is larger than `limits.reply_max`, or that comes after 24 MiB of
+    /// distinct events in one call (48 MiB for those of up to 1 KiB). Events that it hasn't received
+    /// when its session ends are lost without a count, and sending to a closed session is a no-op.
     pub fn send_bytes(&mut self, client: ClientId, event: impl Into<Bytes>) {
-        self.effects.messages.push((client, event.into()));
+        let Effects {
+            messages, scratch, ..
+        } = self.effects;
+        let event = (client, event.into());
+        scratch
+            .event_bytes
+            .push(messages, event, &self.query_context);
     }
 
     /// Sends an event to a client.

@@ -15,6 +15,7 @@ mod adapter;
 pub mod audit;
 mod codec;
 mod context;
+pub(crate) mod events;
 mod idempotency;
 mod interface;
 mod machine;

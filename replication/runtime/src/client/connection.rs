@@ -272,6 +272,7 @@ impl Connection {
         let deadline = self.clock.now() + timeout;
         let mut is_woken = false;
         self.reconnect_if_forked()?;
+        self.set_listening(true);
         loop {
             if let Some(event) = self.core.poll_event() {
                 // Flush to acknowledge the event. If a timer is due, also read the socket: a slow
@@ -311,7 +312,16 @@ impl Connection {
     /// Returns the next event, if any. The next `flush` or `poll` acknowledges it.
     pub fn poll_event(&mut self) -> Option<Notification> {
         self.reconnect_if_forked().ok()?;
+        self.set_listening(true);
         self.core.poll_event()
+    }
+
+    /// Says whether to keep the session alive for its events. Asking for an event turns that on.
+    pub fn set_listening(&mut self, is_listening: bool) {
+        if self.core.set_listening(is_listening) {
+            // A keep-alive may be due before the timer that we know of.
+            self.next_timer_at = self.clock.now();
+        }
     }
 
     /// Starts closing the session. The close is confirmed once no session update is in flight.

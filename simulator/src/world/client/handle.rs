@@ -151,6 +151,12 @@ impl<'a> ClientMut<'a> {
         self.drive();
     }
 
+    /// Makes the client keep its session alive, like one that waits for events.
+    pub fn listen(&mut self) {
+        self.host_mut().listen();
+        self.drive();
+    }
+
     /// Makes the application slow, so that it reads events only when a new session opens.
     pub(crate) fn set_slow(&mut self, is_slow: bool) {
         self.host_mut().set_slow(is_slow);

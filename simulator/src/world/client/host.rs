@@ -195,6 +195,10 @@ impl ClientHost {
         self.ignores_events = should_ignore;
     }
 
+    pub(super) fn listen(&mut self) {
+        self.endpoint.set_listening(true);
+    }
+
     pub(super) fn set_slow(&mut self, is_slow: bool) {
         self.is_slow = is_slow;
     }

@@ -143,9 +143,9 @@ pub struct ClientConfig {
     pub reply_max: usize,
     /// Maximum UDP payload size to send, in bytes (at least 128).
     pub packet_max: usize,
-    /// Idle time after which the next operation opens a new session. Must be well below the
-    /// servers' session expiry. With a [`session_expiry`](Self::session_expiry), the client sends a
-    /// keep-alive instead.
+    /// Idle time after which the next operation waits for a keep-alive, to find out whether the
+    /// session still exists. A listening client sends one after half of this time. Must be well
+    /// below the servers' session expiry.
     pub session_idle: Duration,
     /// Asks the servers to expire the session after this much idle time, if that is sooner than
     /// their own limit (100 ms to 120 s).

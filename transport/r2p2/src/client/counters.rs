@@ -56,8 +56,6 @@ crate::counters! {
     reads_hedged,
     /// Sessions opened.
     sessions_opened,
-    /// Sessions replaced because they were idle.
-    sessions_idle,
     /// Sessions expired by the servers.
     sessions_expired,
     /// Times that the session went unconfirmed for its whole expiry period.

@@ -88,8 +88,9 @@ use session::{Current, Sessions, UpdateKind};
 /// # Events
 ///
 /// A service can push events to its clients, and [`poll_event`](Self::poll_event) returns each of
-/// them once, in order. If [`session_expiry`](ClientConfig::session_expiry) is set, the client
-/// keeps its session alive while idle, and reports [`Notification::ContactLost`] if it can't.
+/// them once, in order. A client that is [listening](Self::set_listening) keeps its session alive
+/// while idle. So does one with a [`session_expiry`](ClientConfig::session_expiry), which also
+/// reports [`Notification::ContactLost`] if it can't.
 ///
 /// # Without sessions
 ///
@@ -400,6 +401,15 @@ impl Client {
     /// [`poll_output`](Self::poll_output).
     pub fn poll_event(&mut self) -> Option<Notification> {
         self.sessions.updates.take_event()
+    }
+
+    /// Says whether the application is waiting for events, and returns whether that is a change.
+    ///
+    /// If so, the client keeps its session alive, and reports if one ends or has already ended.
+    /// After a change, call [`poll_output`](Self::poll_output).
+    pub fn set_listening(&mut self, is_listening: bool) -> bool {
+        let interval = is_listening.then_some(self.cx.config.session_idle / 2);
+        self.sessions.updates.set_listening(interval)
     }
 
     /// Closes the session, if there is one.
@@ -882,7 +892,7 @@ impl Client {
         true
     }
 
-    /// Opens a session if there is none or the current one has been idle for too long.
+    /// Opens a session if there is none, or renews one that has been idle for too long.
     #[cold]
     fn ensure_session(&mut self, now: Instant) {
         match self.sessions.table.current() {
@@ -898,20 +908,13 @@ impl Client {
                 return;
             }
             Current::Closed => {}
-            // Keep the session, because only the servers know whether it has ended. Replacing it
-            // would drop the client's locks even if only the keep-alive replies were lost.
-            Current::Open(client) if self.cx.config.session_expiry.is_some() => {
+            // An operation in an expired session would fail with an unknown outcome, so ask first.
+            // Replacing the session would silently drop the client's locks and events.
+            Current::Open(client) => {
                 if !self.is_updating() {
                     self.send_update(now, client, UpdateKind::KeepAlive);
                 }
                 return;
-            }
-            // The servers may have expired the session. An operation sent in it would then fail
-            // with an unknown outcome, whereas replacing it now only costs a round trip.
-            Current::Open(client) => {
-                tracing::debug!(?now, client, "replacing an idle session");
-                self.cx.counters.sessions_idle += 1;
-                self.sessions.discard(client);
             }
         }
 
@@ -1039,7 +1042,7 @@ impl Client {
             self.held.next_timer().map(|(at, _)| at),
             "give up held operation",
         );
-        if self.cx.config.session_expiry.is_some() {
+        if updates.keeps_alive() {
             consider(updates.contact_lost_at(table), "report lost contact");
             consider(updates.keep_alive_at(table), "keep the session alive");
         }

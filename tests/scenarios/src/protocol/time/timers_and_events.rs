@@ -276,6 +276,33 @@ fn timers_and_events_survive_a_restart_from_a_snapshot() {
 }
 
 #[test]
+fn a_quiet_client_keeps_its_session_if_it_listens_and_otherwise_learns_of_the_end() {
+    for (listens, quiet_s, is_kept) in [(false, 65, true), (true, 650, true), (false, 650, false)] {
+        let mut world = office(8, |config| {
+            config.node.timing.tick = 50 * MS;
+            config.node.timing.fresh = 500 * MS;
+        });
+        world.elect();
+        call(&mut world, 0, &Request::Time);
+        let session = world.client(0).core().session();
+        if listens {
+            world.client_mut(0).listen();
+        }
+
+        world.run_for(quiet_s * SECOND);
+        call(&mut world, 0, &Request::Time);
+        world.client_mut(0).listen();
+        let events = world.client_mut(0).take_events();
+        let has_ended = matches!(events[..], [(_, Notification::SessionEnded)]);
+        assert_eq!(
+            (world.client(0).core().session() == session, has_ended),
+            (is_kept, !is_kept),
+            "{events:?} after {quiet_s} s"
+        );
+    }
+}
+
+#[test]
 fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     let mut world = office(8, |config| {
         config.clients = 2;

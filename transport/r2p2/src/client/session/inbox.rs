@@ -22,9 +22,10 @@ pub enum Notification<M = Bytes> {
     },
     /// The servers dropped events before delivering them.
     ///
-    /// They evict the oldest unacknowledged events when the total for all clients exceeds a size
-    /// limit. They also drop events that are too large, or that this client would misread because
-    /// the service's types have changed. The notification doesn't say which happened.
+    /// When the unacknowledged events of all clients exceed a size limit, the client with the
+    /// largest backlog loses its oldest. The servers also drop events that are too large, or that
+    /// this client would misread because the service's types have changed. The notification doesn't
+    /// say which happened.
     Missed {
         /// Number of missed events.
         count: u64,
@@ -244,6 +245,12 @@ impl Inbox {
         if self.ready.back().is_none_or(|ready| ready.event != event) {
             self.ready.push_back(Ready { last: 0, event });
         }
+    }
+
+    /// Reports the end of a session that had no events, ahead of those of later sessions.
+    pub(super) fn report_earlier_end(&mut self) {
+        let event = Notification::SessionEnded;
+        self.ready.push_front(Ready { last: 0, event });
     }
 
     pub(super) fn check(&self) -> Result<(), String> {

@@ -48,7 +48,7 @@ impl Session {
         }
     }
 
-    /// Returns whether the session must be replaced or renewed before its next operation.
+    /// Returns whether the session must be renewed before its next operation.
     #[inline]
     pub(crate) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
         if self.outstanding > 0 {

@@ -43,6 +43,10 @@ struct InFlight {
 #[derive(Debug)]
 pub(crate) struct SessionUpdates {
     expiry: Option<Duration>,
+    /// The time between keep-alives while the application listens, unless it has chosen an expiry.
+    listening: Option<Duration>,
+    /// Whether a session has ended that nobody was listening to, and that we didn't close.
+    has_unreported_end: bool,
     inbox: Inbox,
     sacks: Sacks,
     contact: Contact,
@@ -60,6 +64,8 @@ impl SessionUpdates {
     pub(crate) fn new(expiry: Option<Duration>) -> Self {
         Self {
             expiry,
+            listening: None,
+            has_unreported_end: false,
             inbox: Inbox::new(),
             sacks: Sacks::default(),
             contact: Contact::default(),
@@ -68,6 +74,20 @@ impl SessionUpdates {
             needs_reack: false,
             renewal: None,
         }
+    }
+
+    /// Returns whether that is a change.
+    pub(crate) fn set_listening(&mut self, keep_alive_interval: Option<Duration>) -> bool {
+        // The application may have registered for its events in that session.
+        if keep_alive_interval.is_some() && std::mem::take(&mut self.has_unreported_end) {
+            self.inbox.report_earlier_end();
+        }
+        std::mem::replace(&mut self.listening, keep_alive_interval) != keep_alive_interval
+    }
+
+    #[inline]
+    pub(crate) const fn keeps_alive(&self) -> bool {
+        self.expiry.is_some() || self.listening.is_some()
     }
 
     pub(crate) fn record_label(&mut self, now: Instant, label: u16) {
@@ -157,9 +177,9 @@ impl SessionUpdates {
         if self.in_flight.is_some() {
             return None;
         }
-        let expiry = self.expiry?;
         // This leaves three quarters of the expiry for retransmissions and a failover.
-        Some(sessions.last_used_at()? + expiry / 4)
+        let interval = self.expiry.map(|expiry| expiry / 4).or(self.listening)?;
+        Some(sessions.last_used_at()? + interval)
     }
 
     /// Returns how long the open session is guaranteed to exist on the servers.
@@ -225,13 +245,15 @@ impl SessionUpdates {
         self.sacks = Sacks::default();
     }
 
-    /// Queues [`Notification::SessionEnded`] if the application has received events or chosen an
-    /// expiry.
+    /// Queues [`Notification::SessionEnded`] if the application listens, has received events or has
+    /// chosen an expiry.
     pub(crate) fn on_session_ended(&mut self) {
-        if self.expiry.is_some() || self.inbox.is_used() {
+        if self.keeps_alive() || self.inbox.is_used() {
             self.inbox.end_session();
+            self.has_unreported_end = false;
         } else {
             self.inbox.reset();
+            self.has_unreported_end = !self.is_closing();
         }
 
         self.contact = Contact::default();
@@ -242,8 +264,10 @@ impl SessionUpdates {
 
     /// Like [`on_session_ended`](Self::on_session_ended), for the session of `original`.
     pub(crate) fn inherit_end_of(&mut self, original: &Self) {
-        if self.expiry.is_some() || original.inbox.is_used() || original.has_event() {
+        if original.keeps_alive() || original.inbox.is_used() || original.has_event() {
             self.inbox.end_session();
+        } else {
+            self.has_unreported_end = true;
         }
     }
 

@@ -407,6 +407,11 @@ impl Server {
             return packets_of(&head, b"");
         };
 
+        let is_keep_alive = asked.seq == 0;
+        if is_keep_alive {
+            return packets_of(&head, b"");
+        }
+
         assert!(asked.first_unacked <= asked.seq);
         table.first_unacked = table.first_unacked.max(asked.first_unacked);
         table.replies = table.replies.split_off(&table.first_unacked);

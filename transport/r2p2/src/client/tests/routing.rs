@@ -128,7 +128,7 @@ fn some_reads_use_the_log_to_keep_the_session_alive() {
     let mut ordered = 0;
     for _ in 0..40 {
         world.now += idle / 10;
-        // An operation is always outstanding here, so the session is not replaced.
+        // An operation is always outstanding here, so the session is never idle.
         world.read("r");
         let sent = world.only_sent();
         ordered += usize::from(sent.target == Target::Group);

@@ -141,7 +141,7 @@ fn held_operations_are_bounded() {
 }
 
 #[test]
-fn an_unused_session_is_replaced_before_the_next_operation() {
+fn an_unused_session_is_renewed_before_the_next_operation() {
     let mut world = World::open(config());
     let idle = config().session_idle;
     world.pass(idle);
@@ -154,11 +154,61 @@ fn an_unused_session_is_replaced_before_the_next_operation() {
     // The session counts as last used when that operation was sent, not answered.
     world.pass(idle / 2 + ms(1));
     world.submit("late");
+    let renewal = world.only_sent();
+    assert_eq!(
+        (renewal.session().client, renewal.session().seq),
+        (SESSION, 0)
+    );
+    world.answer(&renewal, NODES[0], b"");
+    assert_eq!(world.only_sent().session(), session(SESSION, 2, 2));
+}
+
+#[test]
+fn an_expired_session_is_replaced_and_reported_once_the_application_listens() {
+    let mut world = World::open(config());
+    world.pass(config().session_idle * 20);
+    world.submit("late");
+    let renewal = world.only_sent();
+    world.answer_status(&renewal, NODES[0], ReplyStatus::Expired, b"");
     let request = world.only_sent();
-    assert_eq!(request.session().client, 0);
     world.answer_with(&request, NODES[0], open_reply(&request, 200), b"");
     assert_eq!(world.only_sent().session(), session(200, 1, 1));
-    assert_eq!(world.client.counters().sessions_idle, 1);
+    assert!(!world.client.has_event());
+
+    assert!(world.client.set_listening(true) && !world.client.set_listening(true));
+    assert_eq!(world.client.poll_event(), Some(Notification::SessionEnded));
+    assert_eq!(world.client.poll_event(), None);
+}
+
+#[test]
+fn a_listening_client_keeps_its_session_and_is_told_if_it_ends() {
+    let mut world = World::open(config());
+    world.client.set_listening(true);
+    for _ in 0..2 {
+        let used_at = world.now;
+        world.fire("keep the session alive");
+        assert_eq!(world.now, used_at + config().session_idle / 2);
+        let renewal = world.only_sent();
+        world.answer(&renewal, NODES[0], b"");
+    }
+    world.client.set_listening(false);
+    assert_eq!(world.timeout().0, Instant::FAR_FUTURE);
+
+    world.client.set_listening(true);
+    world.fire("keep the session alive");
+    let renewal = world.only_sent();
+    world.answer_status(&renewal, NODES[0], ReplyStatus::Expired, b"");
+    assert_eq!(world.client.poll_event(), Some(Notification::SessionEnded));
+}
+
+#[test]
+fn a_session_that_the_application_has_closed_is_no_news_to_a_later_listener() {
+    let mut world = World::open(config());
+    world.client.close(world.now);
+    let close = world.only_sent();
+    world.answer(&close, NODES[0], b"");
+    world.client.set_listening(true);
+    assert_eq!(world.client.poll_event(), None);
 }
 
 #[test]
