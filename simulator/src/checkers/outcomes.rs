@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use hovercraft_core::Position;
 use r2p2::client::{Completion, NotExecuted, Outcome, Ticket};
-use r2p2::wire::{Header, MessageType, ReplyStatus};
+use r2p2::wire::{Header, MessageType, Notice, ReplyStatus};
 use r2p2::{Address, Instant};
 
 use super::violation::{Result, Violation};
@@ -177,6 +177,9 @@ impl Outcomes {
             Outcome::NotExecuted(NotExecuted::Dropped) => request.is_some_and(|request| {
                 request.extensions.session.is_none() && self.has_drop(&request)
             }),
+            Outcome::NotExecuted(NotExecuted::Overloaded) => {
+                request.is_none_or(|request| self.has_withdrawal(&request))
+            }
             Outcome::NotExecuted(_) => request.is_none(),
             Outcome::ClusterReplaced => cluster != self.cluster,
             // `own_fate` checks when the client may abandon an operation.
@@ -223,6 +226,17 @@ impl Outcomes {
         };
         bundles::operations(packet)
             .any(|(header, _)| header.kind == MessageType::Drop && refers_to(&header, request))
+    }
+
+    fn has_withdrawal(&self, request: &Header) -> bool {
+        let Some((_, packet)) = &self.current_datagram else {
+            return false;
+        };
+        bundles::operations(packet).any(|(header, _)| {
+            header.kind == MessageType::InProgress
+                && Notice::of(&header.extensions) == Notice::Withdrawn
+                && refers_to(&header, request)
+        })
     }
 
     /// Checks that the position has moved only forwards, and to the index in the current datagram.

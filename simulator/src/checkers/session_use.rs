@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use r2p2::Instant;
-use r2p2::client::{Client, ClientConfig, Notification, Outcome};
+use r2p2::client::{Client, ClientConfig, NotExecuted, Notification, Outcome};
 use r2p2::wire::{Header, MessageType, Packet, Policy, ReplyStatus, Sack};
 
 use super::outcomes::FirstPacket;
@@ -223,7 +223,7 @@ impl SessionUse {
                 session.abandoned = session.abandoned.max(Some(request.seq))
             }
             Outcome::Expired => session.has_expired = true,
-            Outcome::TooLarge { .. } => {}
+            Outcome::TooLarge { .. } | Outcome::NotExecuted(NotExecuted::Overloaded) => {}
             _ if is_direct_read(header, config) => {}
             // It's unknown which copy was ordered. The first gives the weakest lease and fence.
             _ => {

@@ -510,9 +510,12 @@ impl Congestion {
         }
     }
 
-    /// Undoes the timeout of a read that was only slow. A quiet client's windows never grow, so a
-    /// few dozen reports would otherwise shrink them until one report blocks all writes.
+    /// Releases a read that a node has reported as in progress, and undoes its timeout.
+    ///
+    /// It no longer occupies the network or the log, so writes must not wait for it. And a quiet
+    /// client's windows never grow, so a few dozen reports would shrink them for good.
     pub(crate) fn on_slow_read(&mut self, now: Instant, claim: Claim) {
+        self.release(claim, 1);
         if !self.is_overloaded(now) {
             self.node_window
                 .refund(OPERATION_COST, INITIAL_WINDOW * OPERATION_COST);

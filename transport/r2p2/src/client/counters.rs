@@ -52,8 +52,8 @@ crate::counters! {
     in_progress_ignored,
     /// Polls that asked whether a read is still in progress.
     polls_sent,
-    /// Reads sent to a second node because they had been in progress for a second.
-    reads_hedged,
+    /// Reads that failed because no node had started them after half of their timeout.
+    reads_shed,
     /// Sessions opened.
     sessions_opened,
     /// Sessions expired by the servers.

@@ -115,7 +115,8 @@ pub enum NotExecuted {
     /// The operation timed out or was cancelled before it was sent.
     NeverSent,
     /// The operation was held and then shed, because the servers or the network are
-    /// [overloaded](super::Client#overload).
+    /// [overloaded](super::Client#overload). Or it's a read that waited for half of its timeout on
+    /// a server, which then withdrew it.
     Overloaded,
     /// The operation was not sent because the servers rejected the client's key.
     Key(KeyRefusal),

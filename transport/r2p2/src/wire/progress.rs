@@ -57,11 +57,21 @@ pub enum Notice {
     Retransmission,
     /// The node received the poll with this number, which starts at 1.
     Poll(u64),
-    /// The read was stuck in the node's queue. It won't start there, so the client must move it.
+    /// The read was stuck in the node's queue. It won't start there, so the client must move it or
+    /// give it up.
     Withdrawn,
 }
 
 impl Notice {
+    /// Polls from this number on are a *last call*: the node must withdraw the read unless it has
+    /// begun, because its client is unlikely to wait until it would end.
+    pub const LAST_CALL: u64 = 1 << 62;
+
+    /// Whether this answers a [last call](Self::LAST_CALL).
+    pub const fn is_last_call(self) -> bool {
+        matches!(self, Self::Poll(Self::LAST_CALL..))
+    }
+
     /// Decodes the header of an IN_PROGRESS packet.
     pub const fn of(extensions: &Extensions) -> Self {
         match extensions.entry_index {

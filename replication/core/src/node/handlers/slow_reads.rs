@@ -22,13 +22,22 @@ const STUCK_AFTER: Duration = Duration::from_millis(3);
 #[cold]
 pub(super) fn handle_poll(parts: &mut Parts, read: &RequestHead, number: u64) {
     let notice = Notice::Poll(number);
-    if !report_running(parts, read, notice) {
+    let name = ReadName::of(read);
+    let remembers_reads = parts.config.mode != Mode::Unreplicated;
+    if notice.is_last_call()
+        && remembers_reads
+        && parts
+            .retried_reads
+            .handle_last_call(parts.now, name, &mut parts.out)
+    {
+        parts.out.send_in_progress(read, Notice::Withdrawn);
+    } else if !report_running(parts, read, notice) {
         let queued = queued_copies(parts, std::slice::from_ref(read));
         report_queued(parts, read, &queued, notice);
-    } else if parts.config.mode != Mode::Unreplicated {
+    } else if remembers_reads {
         parts
             .retried_reads
-            .record_poll(parts.now, ReadName::of(read), &mut parts.out);
+            .record_poll(parts.now, name, &mut parts.out);
     }
 }
 
@@ -197,7 +206,8 @@ fn report_queued(
     // A read that has just finished looks queued until the applier has replied and reported that.
     let has_run = parts.retried_reads.running().latest() == name;
     // A read that comes back has found no better node, and would starve if it kept moving.
-    if has_run || parts.retried_reads.renew_if_withdrawn(parts.now, name) {
+    let has_come_back = parts.retried_reads.renew_if_withdrawn(parts.now, name);
+    if has_run || (has_come_back && !(notice.is_last_call() && is_stuck(parts))) {
         parts.out.send_in_progress(read, notice);
         return true;
     }

@@ -14,8 +14,7 @@ use crate::node::output::Outbox;
 use crate::node::output::status::Queue;
 
 const READS_MAX: usize = 1024;
-/// How long to remember a read that isn't running. It covers an election, and the second after
-/// which a client hedges.
+/// How long to remember a read that isn't running. It covers an election.
 const REMEMBER_FOR: Duration = Duration::from_secs(2);
 /// How long a running read can keep a new leader from handing over. It may never end if the disk
 /// hangs.
@@ -40,6 +39,8 @@ struct Retried {
     first_seen: Instant,
     last_seen: Instant,
     was_withdrawn: bool,
+    /// Whether it was waiting for a view or a worker at its client's last call.
+    is_too_late: bool,
     /// The latest copy, which has the client's current address. Taken when the read is dispatched.
     copy: Option<RequestHead>,
 }
@@ -47,7 +48,8 @@ struct Retried {
 impl Retried {
     /// Clients poll less often as a read gets older, at 1/32 of its age.
     fn is_abandoned(&self, now: Instant) -> bool {
-        now.since(self.last_seen) > ABANDON_AFTER + now.since(self.first_seen) / 8
+        self.is_too_late
+            || now.since(self.last_seen) > ABANDON_AFTER + now.since(self.first_seen) / 8
     }
 }
 
@@ -57,7 +59,12 @@ impl RetriedReads {
     }
 
     pub(crate) fn record(&mut self, now: Instant, copy: &RequestHead, out: &mut Outbox) {
-        if let Some(read) = self.remember(now, ReadName::of(copy), out) {
+        let name = ReadName::of(copy);
+        // The client hasn't got our withdrawal, and is trying again.
+        if let Some(read) = self.reads.get_mut(&name) {
+            read.is_too_late = false;
+        }
+        if let Some(read) = self.remember(now, name, out) {
             read.copy = Some(*copy);
         }
     }
@@ -65,6 +72,27 @@ impl RetriedReads {
     /// Records that a client is still waiting for a read in progress.
     pub(crate) fn record_poll(&mut self, now: Instant, name: ReadName, out: &mut Outbox) {
         self.remember(now, name, out);
+    }
+
+    /// Keeps a read that waits for a view or a worker from starting. Returns whether it is one.
+    pub(crate) fn handle_last_call(
+        &mut self,
+        now: Instant,
+        name: ReadName,
+        out: &mut Outbox,
+    ) -> bool {
+        // Our first answer may have been lost, and the read dropped since.
+        let is_repeated = self.reads.get(&name).is_some_and(|read| read.is_too_late);
+        let is_waiting = is_repeated || self.running.contains(name);
+        if !is_waiting || self.running.has_begun(name) {
+            return false;
+        }
+        let Some(read) = self.remember(now, name, out) else {
+            return false;
+        };
+        read.is_too_late = true;
+        self.running.set_abandoned(name, true);
+        true
     }
 
     /// Returns `false` if too many reads are remembered already.
@@ -102,10 +130,11 @@ impl RetriedReads {
             first_seen: now,
             last_seen: now,
             was_withdrawn: false,
+            is_too_late: false,
             copy: None,
         });
         read.last_seen = now;
-        self.running.set_abandoned(name, false);
+        self.running.set_abandoned(name, read.is_too_late);
         Some(read)
     }
 

@@ -13,7 +13,7 @@ use crate::id::MemberId;
 use crate::message::{Message, Occupation};
 use crate::node::context::Context;
 
-/// The peers must know before the client hedges, which it does after a second.
+/// The peers must know before an application with a short timeout has retried the read.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 /// The same for a method in which a peer is stuck already, so that a quick retry finds no free node.
 const STUCK_TOO_AFTER: Duration = Duration::from_millis(20);

@@ -7,7 +7,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Setup;
-use r2p2::client::Route;
+use r2p2::client::{NotExecuted, Outcome, Route};
 use simulator::registers::Request::{Get, Set};
 
 use crate::common::{MS, SECOND};
@@ -98,7 +98,7 @@ fn a_slow_read_runs_once() {
 }
 
 #[test]
-fn a_very_slow_read_runs_twice_and_moves_leadership_at_most_once() {
+fn a_very_slow_read_runs_once_and_moves_leadership_at_most_once() {
     for seed in 0..3 {
         for (path, setup) in paths() {
             let mut s = start(setup.seed(seed), 3 * SECOND);
@@ -110,7 +110,7 @@ fn a_very_slow_read_runs_twice_and_moves_leadership_at_most_once() {
                 s.client(0).begin(Set(2, value));
             }
             assert_eq!(s.client(1).values(1), [10], "{path}");
-            assert_eq!(executions(&mut s), 2, "{path}, seed {seed}");
+            assert_eq!(executions(&mut s), 1, "{path}, seed {seed}");
             let changes = s.term(1) - term;
             assert!(changes <= 1, "{path}, seed {seed}: {changes} new terms");
         }
@@ -147,13 +147,32 @@ fn a_failover_does_not_repeat_an_answered_read() {
     assert_eq!(executions(&mut s), 0, "on the remaining nodes");
 }
 
+/// The node's thread is free, so the leader has no reason to avoid it.
 #[test]
-fn the_hedge_answers_a_read_that_hangs() {
+fn a_node_whose_views_hang_fails_only_one_read_of_a_client() {
     for (path, setup) in paths() {
-        let mut s = start(setup, 60 * SECOND);
-        begin_read(&mut s);
-        assert_eq!(s.client(1).answer_within(1100 * MS), 10, "{path}");
+        let mut s = start_views(setup, 100 * MS);
+        let hung = s.elect();
+        s.host_mut(hung).settings_mut().slow_read_time = 600 * SECOND;
+
+        let mut failures = 0;
+        for _ in 0..12 {
+            s.client(1).begin((Class::Read, "report"));
+            let outcome = s.client(1).end_within(4 * SECOND, 1).remove(0).outcome;
+            failures += usize::from(!matches!(outcome, Outcome::Ok(_)));
+        }
+        assert!(failures <= 1, "{path}: {failures}");
     }
+}
+
+#[test]
+fn a_read_that_has_waited_for_half_of_its_timeout_is_not_started() {
+    let mut s = start_views(Scenario::cluster(1).clients(2), 2 * SECOND);
+    s.client(1).begin((Class::Read, "report"));
+    let outcome = s.client(1).end_within(1700 * MS, 1).remove(0).outcome;
+    assert_eq!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded));
+    s.run_for(SECOND);
+    assert_eq!(s.applier(1).unwrap().counters().slow_reads_dropped, 1);
 }
 
 /// See docs/internals/protocol/hangs.md#reads.
@@ -185,25 +204,12 @@ fn endless_reads_never_take_the_last_free_node() {
 fn a_report_that_the_last_free_node_drops_runs_once_another_is_free() {
     for (path, setup) in [("logged", logged()), ("direct", direct())] {
         let mut s = start(setup, 3 * SECOND);
-        s.client(1).begin(Get(1));
-        s.run_for(2 * SECOND);
+        for _ in 0..2 {
+            s.client(1).begin(Get(1));
+            s.run_for(SECOND);
+        }
         assert_eq!(s.client(0).value_within(7 * SECOND, Get(1)), 10, "{path}");
     }
-}
-
-#[test]
-fn a_hedge_whose_reply_is_lost_is_repeated() {
-    let mut s = start(logged(), 60 * SECOND);
-    let hung = begin_read(&mut s);
-    for id in s.all().into_iter().filter(|id| *id != hung) {
-        set_read_time(&mut s, id, 200 * MS);
-    }
-    s.run_for(SECOND);
-    let lost = s.lose("response");
-    s.run_for(500 * MS);
-    s.stop(&lost);
-    assert!(lost.hits() > 0);
-    assert_eq!(s.client(1).answer_within(2 * SECOND), 10);
 }
 
 #[test]
@@ -423,6 +429,19 @@ fn start_reports(setup: Setup) -> Scenario {
     s
 }
 
+/// Starts a cluster whose clients wait for 3 s, and whose reads take `time` on a view.
+fn start_views(setup: Setup, time: Duration) -> Scenario {
+    let mut s = start_reports(setup.with(|config| {
+        config.client.timeout = 3 * SECOND;
+        config.client.congestion_control = true;
+    }));
+    for id in s.all() {
+        set_read_time(&mut s, id, Duration::ZERO);
+        s.host_mut(id).settings_mut().slow_read_time = time;
+    }
+    s
+}
+
 #[test]
 fn a_slow_read_with_a_large_request_runs_once() {
     for (path, setup) in paths() {
@@ -447,18 +466,16 @@ fn pulls_wait_for_the_next_slow_read_instead_of_repeating_theirs() {
 
 #[test]
 fn many_slow_reads_leave_their_client_room_for_writes() {
-    let mut s = start_reports(logged().with(|config| config.client.congestion_control = true));
-    for id in s.all() {
-        set_read_time(&mut s, id, Duration::ZERO);
-        s.host_mut(id).settings_mut().slow_read_time = 800 * MS;
-    }
+    let mut s = start_views(logged(), 800 * MS);
     for _ in 0..40 {
         s.client(1).begin((Class::Read, "report"));
         s.client(1).end_within(SECOND, 1);
     }
 
-    s.client(1).begin((Class::Read, "report"));
+    // That is more than a window.
+    s.client(1)
+        .begin_together(vec![(Class::Read, "report"); 80]);
+    s.run_for(700 * MS);
     s.client(1).begin((Class::Write, "write"));
     s.client(1).end_within(10 * MS, 1);
-    s.client(1).end_within(SECOND, 1);
 }

@@ -379,6 +379,11 @@ impl Request {
             .map(|mut whole| whole.split_off(1, self.operations.len()))
     }
 
+    /// Exempts the request from congestion control. The caller must release the claim.
+    pub(crate) const fn take_claim(&mut self) -> Option<Claim> {
+        self.claim.take()
+    }
+
     pub(crate) const fn total_claim(&self) -> Option<Claim> {
         self.claim
     }
@@ -468,6 +473,11 @@ impl Request {
 
     pub(crate) fn is_watched(&self) -> bool {
         self.watch.as_ref().is_some_and(|watch| watch.is_active())
+    }
+
+    /// The node that has reported the read as in progress, unless it has fallen silent.
+    pub(crate) fn watched_node(&self) -> Option<Address> {
+        self.watch.as_ref()?.node()
     }
 
     pub(crate) fn watch_mut(&mut self) -> &mut Watch {

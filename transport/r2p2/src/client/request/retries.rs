@@ -16,7 +16,6 @@ pub(crate) struct Retries {
     has_extra_question: bool,
     /// Whether operations have left the bundle since the leader could last order it.
     has_shrunk: bool,
-    has_left_silent_node: bool,
     withdrawals: u8,
 }
 
@@ -26,7 +25,6 @@ impl Retries {
         ask_until: 0,
         has_extra_question: false,
         has_shrunk: false,
-        has_left_silent_node: false,
         withdrawals: 0,
     };
 
@@ -40,11 +38,6 @@ impl Retries {
 
     pub(crate) fn has_asked_in_vain(self, timeouts: u32) -> bool {
         self.is_asking() && timeouts > self.ask_until
-    }
-
-    /// If so, the read may be running on two nodes already.
-    pub(crate) const fn has_left_silent_node(self) -> bool {
-        self.has_left_silent_node
     }
 
     /// Chooses the kind of the next copy, after at least one timeout.
@@ -69,7 +62,6 @@ impl Retries {
         if !retry.is_question() {
             self.has_extra_question = false;
             self.has_shrunk = false;
-            self.has_left_silent_node = true;
         }
         self.latest = Some(retry);
         retry
@@ -98,7 +90,6 @@ impl Retries {
             return false;
         }
         self.withdrawals += 1;
-        self.has_left_silent_node = false;
         self.latest = Some(Retry::AnyNode);
         self.has_extra_question = false;
         self.ask_until = timeouts.saturating_add(1);

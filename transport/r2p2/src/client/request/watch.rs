@@ -14,8 +14,6 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The interval grows to this fraction of the read's age, because the longer a read has run, the
 /// more a needless second execution costs.
 const POLLS_PER_AGE: u32 = 32;
-/// When to ask a second node as well, because the first may be waiting for a disk that hangs.
-const HEDGE_AFTER: Duration = Duration::from_secs(1);
 
 /// The polls for one read. It outlives a node's silence, so that no poll number is used twice.
 #[derive(Debug, Default)]
@@ -32,19 +30,14 @@ struct Execution {
     node: Address,
     since: Instant,
     polls_left: u8,
-    hedge: Option<Address>,
-    /// Postponed for as long as a second node reports the read as in progress.
-    hedge_at: Instant,
 }
 
 /// What to send when the timer of a watched read fires.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Poll {
     pub(crate) number: u64,
-    pub(crate) nodes: [Option<Address>; 2],
+    pub(crate) node: Address,
     pub(crate) was_last_missed: bool,
-    /// A node that gets the read itself.
-    pub(crate) hedge: Option<Address>,
     pub(crate) wait: Duration,
 }
 
@@ -57,11 +50,13 @@ impl Watch {
         self.execution = None;
     }
 
-    /// Whether `node` is the only one that has the read.
-    pub(crate) fn is_only_at(&self, node: Address) -> bool {
-        self.execution
-            .as_ref()
-            .is_some_and(|execution| execution.node == node && execution.hedge.is_none())
+    /// The node that has the read.
+    pub(crate) fn node(&self) -> Option<Address> {
+        Some(self.execution.as_ref()?.node)
+    }
+
+    pub(crate) const fn has_made_last_call(&self) -> bool {
+        self.last_poll >= Notice::LAST_CALL
     }
 
     /// Records the answer to a poll or a retransmission, and returns whether it was news. Each
@@ -73,16 +68,6 @@ impl Watch {
         notice: Notice,
         attempts: u32,
     ) -> bool {
-        // A second node is executing the read too, so don't hedge it to a third. This comes before
-        // the check for news, because both nodes answer the same poll.
-        if let Some(execution) = &mut self.execution
-            && execution.node != from
-            && let Notice::Poll(number) = notice
-            && number.abs_diff(self.last_poll) < u64::from(MISSED_POLLS_MAX)
-        {
-            execution.hedge_at = now + HEDGE_AFTER;
-        }
-
         match notice {
             Notice::Poll(number)
                 if number > self.last_answered_poll && number <= self.last_poll =>
@@ -99,8 +84,6 @@ impl Watch {
             node: from,
             since: now,
             polls_left: 0,
-            hedge: None,
-            hedge_at: now + HEDGE_AFTER,
         });
         execution.polls_left = MISSED_POLLS_MAX;
         true
@@ -114,12 +97,12 @@ impl Watch {
 
     /// Returns the next poll, or `None` if no node is known to be executing the read any more.
     ///
-    /// `nodes` are the candidates for a hedge.
+    /// A read that `is_late` must not start any more.
     pub(crate) fn poll(
         &mut self,
         now: Instant,
         round_trip: Duration,
-        nodes: &[Address],
+        is_late: bool,
     ) -> Option<Poll> {
         self.execution
             .take_if(|execution| execution.polls_left == 0);
@@ -127,31 +110,18 @@ impl Watch {
         let was_last_missed = execution.polls_left < MISSED_POLLS_MAX;
         execution.polls_left -= 1;
         self.last_poll += 1;
+        if is_late {
+            self.last_poll |= Notice::LAST_CALL;
+        }
 
         let interval = (now.since(execution.since) / POLLS_PER_AGE)
             .max(POLL_INTERVAL_MIN)
             .max(round_trip);
         Some(Poll {
             number: self.last_poll,
-            nodes: [Some(execution.node), execution.hedge],
+            node: execution.node,
             was_last_missed,
-            hedge: execution.take_due_hedge(now, nodes),
             wait: interval,
         })
-    }
-}
-
-impl Execution {
-    /// A node that is silent about the hedge may be down, so the next one gets it a second later.
-    fn take_due_hedge(&mut self, now: Instant, nodes: &[Address]) -> Option<Address> {
-        if now < self.hedge_at || nodes.len() < 2 {
-            return None;
-        }
-
-        let previous = self.hedge.unwrap_or(self.node);
-        let later = nodes.iter().skip_while(|node| **node != previous).skip(1);
-        self.hedge = later.chain(nodes).copied().find(|node| *node != self.node);
-        self.hedge_at = now + HEDGE_AFTER;
-        self.hedge
     }
 }

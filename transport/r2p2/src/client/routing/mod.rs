@@ -137,8 +137,9 @@ impl Routing {
         }
     }
 
-    pub(crate) fn is_cluster_busy(&self, now: Instant) -> bool {
-        now < self.busy_until
+    /// Whether the nodes may choose which of them gets a direct read.
+    pub(crate) fn may_leave_choice(&self, now: Instant) -> bool {
+        now >= self.busy_until && !self.readers.shuns_any(now)
     }
 
     /// Updates the reader statistics and the presumed leader from a reply.
@@ -264,8 +265,20 @@ impl Routing {
         self.readers.is_up(node)
     }
 
-    pub(crate) fn next_reader(&self, previous: Address) -> Option<Address> {
-        self.readers.next_after(previous)
+    pub(crate) fn next_reader(&self, now: Instant, previous: Address) -> Option<Address> {
+        self.readers.next_after(now, previous)
+    }
+
+    pub(crate) fn on_read_timed_out(&mut self, now: Instant, node: Address) {
+        self.readers.shun(now, node);
+    }
+
+    pub(crate) fn on_slow_reply(&mut self, node: Address) {
+        self.readers.pardon(node);
+    }
+
+    pub(crate) fn is_shunned(&self, now: Instant, node: Address) -> bool {
+        self.readers.is_shunned(now, node)
     }
 
     pub(crate) fn on_not_leader(&mut self, node: Address) {
@@ -350,12 +363,12 @@ mod tests {
         let mut routing = Routing::new(&NODES, 0);
 
         routing.on_reply(NOW, NODES[1], BUSY_THRESHOLD / 2, &write(), &config);
-        assert!(!routing.is_cluster_busy(NOW));
+        assert!(routing.may_leave_choice(NOW));
 
         routing.on_reply(NOW, NODES[1], BUSY_THRESHOLD, &write(), &config);
         assert!(
-            routing.is_cluster_busy(NOW + BUSY_PERIOD / 2)
-                && !routing.is_cluster_busy(NOW + BUSY_PERIOD)
+            !routing.may_leave_choice(NOW + BUSY_PERIOD / 2)
+                && routing.may_leave_choice(NOW + BUSY_PERIOD)
         );
     }
 

@@ -4,6 +4,10 @@ use crate::{Address, Instant};
 
 pub(super) const AVOID_PERIOD: Duration = Duration::from_secs(1);
 
+/// How long to avoid a node on which a read has timed out in progress. Its disk may hang, while it
+/// still answers everything that it has cached.
+const SHUN_PERIOD: Duration = Duration::from_secs(60);
+
 /// Caps the ratio between two nodes' shares, so that we notice when the slowest speeds up.
 const RATIO_MAX: u64 = 64;
 
@@ -24,6 +28,8 @@ struct Reader {
     node: Address,
     last_reply_at: Instant,
     avoid_until: Instant,
+    /// Unlike `avoid_until`, this outlasts ordinary replies.
+    shun_until: Instant,
     /// Whether it has been silent since we asked it about a read.
     is_down: bool,
     /// Smoothed response time of direct reads, in nanoseconds.
@@ -33,6 +39,10 @@ struct Reader {
 }
 
 impl Reader {
+    fn is_available(&self, now: Instant) -> bool {
+        self.avoid_until.max(self.shun_until) <= now
+    }
+
     /// Updates the smoothed response time.
     ///
     /// The average falls faster than it rises, because a slow node gets few chances to correct it.
@@ -64,6 +74,7 @@ impl Readers {
                 node,
                 last_reply_at: Instant::ZERO,
                 avoid_until: Instant::ZERO,
+                shun_until: Instant::ZERO,
                 is_down: false,
                 delay: None,
                 pass: 0,
@@ -83,7 +94,7 @@ impl Readers {
         let first = self.first.checked_rem(len)?;
         let available = (first..len)
             .chain(0..first)
-            .filter(|index| self.nodes[*index].avoid_until <= now);
+            .filter(|index| self.nodes[*index].is_available(now));
         let delays = available
             .clone()
             .filter_map(|index| self.nodes[index].delay);
@@ -141,10 +152,44 @@ impl Readers {
             .any(|reader| reader.node == node && !reader.is_down)
     }
 
-    /// Returns the next node that is up, which is `node` itself if there is no other.
-    pub(super) fn next_after(&self, node: Address) -> Option<Address> {
+    /// Returns the next node that is up and not shunned, which may be `node` itself.
+    pub(super) fn next_after(&self, now: Instant, node: Address) -> Option<Address> {
         let later = self.nodes().skip_while(|other| *other != node).skip(1);
-        later.chain(self.nodes()).find(|next| self.is_up(*next))
+        let is_usable = |next: &Address| self.is_up(*next) && !self.is_shunned(now, *next);
+        later.chain(self.nodes()).find(is_usable)
+    }
+
+    /// Records that a read has timed out while it was in progress on `node`.
+    pub(super) fn shun(&mut self, now: Instant, node: Address) {
+        self.set_shun_until(node, now + SHUN_PERIOD);
+        // If that happens everywhere, the cause is the read.
+        let mut live = self.nodes.iter().filter(|reader| !reader.is_down);
+        if live.all(|reader| reader.shun_until > now) {
+            for reader in &mut self.nodes {
+                reader.shun_until = Instant::ZERO;
+            }
+        }
+    }
+
+    /// Records that `node` has finished a slow read, so its disk works.
+    pub(super) fn pardon(&mut self, node: Address) {
+        self.set_shun_until(node, Instant::ZERO);
+    }
+
+    fn set_shun_until(&mut self, node: Address, until: Instant) {
+        if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) {
+            reader.shun_until = until;
+        }
+    }
+
+    pub(super) fn is_shunned(&self, now: Instant, node: Address) -> bool {
+        let is_it = |reader: &Reader| reader.node == node && reader.shun_until > now;
+        self.nodes.iter().any(is_it)
+    }
+
+    #[inline]
+    pub(super) fn shuns_any(&self, now: Instant) -> bool {
+        self.nodes.iter().any(|reader| reader.shun_until > now)
     }
 
     /// Avoids `node` for a while, unless it has replied since `sent`. In that case it's merely

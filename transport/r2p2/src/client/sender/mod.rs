@@ -37,8 +37,6 @@ const SLOW_PERIOD: Duration = Duration::from_secs(60);
 /// How long a node may then take to answer a question. On a busy machine, its network thread can
 /// wait for a CPU for several time slices.
 const SLOW_PATIENCE: Duration = Duration::from_millis(50);
-/// When to hedge a read that may be running on two nodes already.
-const LATE_HEDGE_AFTER: Duration = Duration::from_secs(4);
 
 /// A complete response to that many `operations`, with replies of about `len` bytes each.
 #[derive(Clone, Copy)]
@@ -348,7 +346,7 @@ impl Sender {
         } else if cx.config.single_reads_to_group
             && is_alone
             && !self.congestion.is_overloaded(now)
-            && !self.routing.is_cluster_busy(now)
+            && self.routing.may_leave_choice(now)
         {
             Some(DirectRead::ToGroup)
         } else {
@@ -504,6 +502,9 @@ impl Sender {
                 self.congestion
                     .on_abandoned(now, claim, request.polled_at(), &mut cx.rng);
             }
+            if let Some(node) = request.watched_node() {
+                self.routing.on_read_timed_out(now, node);
+            }
             self.abandon_operation(now, id, position, sessions, cx);
         }
 
@@ -561,7 +562,7 @@ impl Sender {
     pub(crate) fn handle_in_progress(
         &mut self,
         datagram: &Datagram<'_>,
-        sessions: &Sessions,
+        sessions: &mut Sessions,
         cx: &mut Context,
     ) -> bool {
         let &Datagram {
@@ -600,13 +601,19 @@ impl Sender {
                 // If another node may still be executing the read, passing it on would start a
                 // second execution.
                 let is_only_copy = if request.is_watched() {
-                    request.watch_mut().is_only_at(from)
+                    request.watched_node() == Some(from)
                 } else {
                     request.retries().is_asking()
                         && !matches!(request.path(), Path::Reader(node) if node != from)
                 };
                 if !is_only_copy {
                     return false;
+                }
+                if request.is_watched() && request.watch_mut().has_made_last_call() {
+                    cx.counters.reads_shed += 1;
+                    let outcome = Outcome::NotExecuted(NotExecuted::Overloaded);
+                    self.complete_request(id, &outcome, sessions, cx);
+                    return true;
                 }
                 let id = self.requests.detach(id, position);
                 self.pass_on(now, id, from, sessions, cx)
@@ -645,8 +652,12 @@ impl Sender {
             self.expects_slow_reads_until = now + SLOW_PERIOD;
         }
         if !was_watched {
-            if let Some(claim) = request.claim() {
+            if let Some(claim) = request.take_claim() {
                 self.congestion.on_slow_read(now, claim);
+            }
+            // The leader has chosen this node for a logged read.
+            if self.routing.is_shunned(now, from) && self.pass_on(now, id, from, sessions, cx) {
+                return true;
             }
             let wait = self.poll_round_trip(&cx.config);
             self.wake_after(now, id, wait, sessions, cx);
@@ -654,8 +665,8 @@ impl Sender {
         true
     }
 
-    /// Sends a read that `previous` has withdrawn to the next node. If that isn't possible, returns
-    /// `false` and leaves the read to its next timeout.
+    /// Moves a read from `previous` to the next node. If that isn't possible, returns `false` and
+    /// leaves the read to its next timeout.
     fn pass_on(
         &mut self,
         now: Instant,
@@ -665,7 +676,7 @@ impl Sender {
         cx: &mut Context,
     ) -> bool {
         self.requests.cancel_deferral(id);
-        let next = self.routing.next_reader(previous);
+        let next = self.routing.next_reader(now, previous);
         let Some((request, node)) = self.requests.find_mut(id).zip(next) else {
             return false;
         };
@@ -723,9 +734,9 @@ impl Sender {
         round_trip.clamp(config.retransmit_min, config.retransmit_max)
     }
 
-    /// Asks whether a read is still in progress, and hedges it when that is due.
+    /// Asks whether a read is still in progress.
     ///
-    /// Returns `false` if its nodes have fallen silent.
+    /// Returns `false` if its node has fallen silent.
     #[cold]
     fn poll_read(
         &mut self,
@@ -738,12 +749,8 @@ impl Sender {
         let Some(request) = self.requests.find_mut(id) else {
             return false;
         };
-        // The silent node may be executing the read after all, so a hedge could be the third
-        // execution.
-        let may_hedge = !request.retries().has_left_silent_node()
-            || now.since(request.first_sent()) >= LATE_HEDGE_AFTER;
-        let replicas: &[Address] = if may_hedge { &cx.config.nodes } else { &[] };
-        let Some(poll) = request.watch_mut().poll(now, round_trip, replicas) else {
+        let is_late = now >= request.operations()[0].shed_at();
+        let Some(poll) = request.watch_mut().poll(now, round_trip, is_late) else {
             return false;
         };
 
@@ -755,19 +762,13 @@ impl Sender {
         };
         // A firewall may let us reach the node only through the group's address.
         let group = poll.was_last_missed.then_some(Target::Group);
-        let nodes = poll.nodes.into_iter().flatten().map(Target::Address);
-        for target in nodes.chain(group) {
+        for target in std::iter::once(Target::Address(poll.node)).chain(group) {
             if cx.output.is_transmit_queue_full(&cx.config) {
                 break;
             }
             let packet = write_poll(request.policy(&cx.config), request.rid(), read, poll.number);
             cx.output.send(target, packet);
             cx.counters.polls_sent += 1;
-        }
-
-        if let Some(node) = poll.hedge {
-            self.send_direct_copy(now, id, node, sessions, cx);
-            cx.counters.reads_hedged += 1;
         }
 
         self.wake_after(
@@ -1031,6 +1032,9 @@ impl Sender {
             self.last_heard_at = now;
             let load = timing.map(Timing::load).unwrap_or_default();
             self.routing.on_reply(now, from, load, request, &cx.config);
+            if request.is_watched() {
+                self.routing.on_slow_reply(from);
+            }
             self.paths.warn_if_unreached(from);
             needed_unicast = self.routing.assess_group_path(
                 now,
@@ -1066,6 +1070,7 @@ impl Sender {
             && request.is_watched()
         {
             request.watch_mut().stop();
+            self.routing.on_slow_reply(from);
         }
 
         self.last_heard_at = now;

@@ -35,29 +35,71 @@ fn timed_out_read() -> (World, Sent) {
     (world, copy)
 }
 
+fn withdrawal_of(sent: &Sent) -> Bytes {
+    let read = Extensions {
+        session: sent.head.extensions.session,
+        ..Extensions::default()
+    };
+    write_in_progress(sent.head.rid, read, Notice::Withdrawn)
+}
+
+/// Answers the polls for a read on `NODES[1]` until the read is due to time out, or until `stop`.
+fn answer_polls(world: &mut World, stop: impl Fn(&Sent) -> bool) {
+    while world.timeout().1 == "poll a slow read" {
+        world.fire("poll a slow read");
+        let poll = world.only_sent();
+        assert!(poll.target == Target::Address(NODES[1]) && poll.payload.is_empty());
+        if stop(&poll) {
+            return;
+        }
+        world.receive(NODES[1], &notice_for(&poll));
+    }
+}
+
 #[test]
-fn a_read_in_progress_is_hedged_once_and_ends_with_its_timeout() {
+fn a_read_in_progress_stays_on_its_node_and_its_timeout_changes_no_window() {
     let (mut world, copy) = timed_out_read();
     let lease = world.client.session_until();
     world.receive(NODES[1], &notice_for(&copy));
+    let window = world.client.window();
 
-    let mut copies = Vec::new();
-    while world.timeout().1 == "poll a slow read" {
-        world.fire("poll a slow read");
-        for sent in world.sent() {
-            let Target::Address(node) = sent.target else {
-                panic!("{sent:?}")
-            };
-            if !sent.payload.is_empty() {
-                copies.push((node, world.now.since(Instant::ZERO).as_secs()));
-            }
-            world.receive(node, &notice_for(&sent));
-        }
-    }
-    assert_eq!(copies, [(NODES[2], 1)]);
+    answer_polls(&mut world, |_| false);
     assert_eq!(world.client.session_until(), lease);
     world.fire("give up operation");
     assert_eq!(world.only_done().outcome, Outcome::Unknown);
+    assert_eq!(world.client.window(), window);
+}
+
+#[test]
+fn a_read_that_is_withdrawn_after_half_of_its_timeout_is_given_up() {
+    let (mut world, copy) = timed_out_read();
+    world.receive(NODES[1], &notice_for(&copy));
+    answer_polls(&mut world, |poll| {
+        Notice::of(&poll.head.extensions).is_last_call()
+    });
+
+    let half = config().timeout / 2;
+    assert!((half..half * 11 / 10).contains(&world.now.since(Instant::ZERO)));
+    world.receive(NODES[1], &withdrawal_of(&copy));
+    let overloaded = Outcome::NotExecuted(NotExecuted::Overloaded);
+    assert_eq!(world.only_done().outcome, overloaded);
+    assert!(world.sent().is_empty());
+}
+
+#[test]
+fn after_a_timeout_in_progress_the_next_read_leaves_that_node() {
+    let (mut world, copy) = timed_out_read();
+    world.receive(NODES[1], &notice_for(&copy));
+    answer_polls(&mut world, |_| false);
+    world.fire("give up operation");
+    world.only_done();
+
+    world.read("report");
+    world.only_sent();
+    world.fire("retransmit request");
+    let copy = world.only_sent();
+    world.receive(NODES[1], &notice_for(&copy));
+    assert_eq!(world.targets(), [Target::Address(NODES[2])]);
 }
 
 #[test]
@@ -94,11 +136,7 @@ fn a_notice_for_another_operation_with_the_same_rid_is_ignored() {
 #[test]
 fn a_withdrawn_read_goes_to_the_next_node_at_once_and_only_once() {
     let (mut world, copy) = timed_out_read();
-    let read = Extensions {
-        session: copy.head.extensions.session,
-        ..Extensions::default()
-    };
-    let withdrawn = write_in_progress(copy.head.rid, read, Notice::Withdrawn);
+    let withdrawn = withdrawal_of(&copy);
     for _ in 0..2 {
         world.receive(NODES[2], &withdrawn);
     }
