@@ -155,6 +155,8 @@ pub(super) struct Connection {
     /// Whether the client has done anything that a Sentinel client wouldn't.
     uses_data: bool,
     sentinel_subscriptions: SentinelSubscriptions,
+    /// Whether its `PSUBSCRIBE *` may have been meant for the master or for a sentinel.
+    listens_in_both_roles: bool,
     unrecorded_commands: Vec<CommandOutcome>,
     mode: Mode,
     reply_mode: ReplyMode,
@@ -195,6 +197,7 @@ impl Connection {
             is_sentinel_client: false,
             uses_data: false,
             sentinel_subscriptions: SentinelSubscriptions::default(),
+            listens_in_both_roles: false,
             unrecorded_commands: Vec::new(),
             mode: Mode::default(),
             reply_mode: ReplyMode::On,
@@ -565,6 +568,17 @@ impl Connection {
         context.scripts.begin(self.id, &job, context.now);
         self.phase = Phase::InFlight;
 
+        for command in job.commands() {
+            let names_all = || command.arguments().skip(1).any(|name| name == b"*");
+            match command.name {
+                "psubscribe" if !self.uses_data && names_all() => self.listens_in_both_roles = true,
+                "punsubscribe" if command.len() == 1 || names_all() => {
+                    self.listens_in_both_roles = false;
+                }
+                _ => {}
+            }
+        }
+
         // Neither health checks nor StackExchange.Redis's subscription on every sentinel make this
         // a data client.
         let is_neutral = |command: &Command| {
@@ -814,6 +828,7 @@ impl Connection {
         self.is_sentinel_client = false;
         self.uses_data = false;
         self.sentinel_subscriptions = SentinelSubscriptions::default();
+        self.listens_in_both_roles = false;
     }
 
     /// Logs in as the user `name`, or as a Sentinel client if `password` is Sentinel's.
@@ -954,11 +969,16 @@ impl Connection {
     }
 
     pub(super) fn publish_sentinel_events(&mut self, sentinel: &Sentinel, previous: &[Listing]) {
-        if self.sentinel_subscriptions.is_empty() {
+        let hears_switches = self.listens_in_both_roles && self.is_subscribed();
+        if self.sentinel_subscriptions.is_empty() && !hears_switches {
             return;
         }
 
         for (channel, message) in sentinel.events_for(previous, self.as_client()) {
+            if hears_switches && channel == sentinel::SWITCH_MASTER {
+                let [channel, message] = [channel, &message].map(str::as_bytes);
+                self.publish(&write::array(&[b"pmessage", b"*", channel, message]));
+            }
             for encoded in self
                 .sentinel_subscriptions
                 .encode_messages(channel, &message)

@@ -18,7 +18,7 @@ use super::AnnouncedAddress;
 use crate::listing::{Listing, Reach};
 use crate::resp::{Command, write};
 
-const SWITCH_MASTER: &str = "+switch-master";
+pub(super) const SWITCH_MASTER: &str = "+switch-master";
 const NEW_SENTINEL: &str = "+sentinel";
 
 /// A host and port.

@@ -218,6 +218,35 @@ fn front_ends_with_one_key_name_the_longest_listed_one_until_it_has_gone() {
 }
 
 #[test]
+fn a_subscriber_to_everything_hears_of_a_switch_unless_it_has_used_data() {
+    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else {
+        return;
+    };
+    let scratch = Scratch::new();
+    let both = write_secret(&scratch.path("both"), "both");
+    let default = format!("default={both}");
+    let one_password = ["--password", &default, "--sentinel-password", &both];
+    let [first, second] = FrontEnd::start_many(&mut cluster);
+    let third = FrontEnd::start(&mut cluster, ANY_PORT, &one_password);
+
+    let [mut open, mut logged_in, mut of_data] =
+        [&second, &third, &second].map(|front_end| connect(&front_end.address));
+    logged_in.expect("AUTH both", "OK");
+    of_data.expect("SET a 1", "OK");
+    for listener in [&mut open, &mut logged_in, &mut of_data] {
+        listener.expect("PSUBSCRIBE *", "[psubscribe * 1]");
+    }
+
+    first.end(libc::SIGTERM);
+    let switched = switch(&first, &second).replace("[message", "[pmessage *");
+    assert_eq!([open.read(), logged_in.read()], [switched.as_str(); 2]);
+    connect(&second.address).expect("PUBLISH news hello", "3");
+    for listener in [&mut open, &mut logged_in, &mut of_data] {
+        assert_eq!(listener.read(), "[pmessage * news hello]");
+    }
+}
+
+#[test]
 fn front_ends_with_another_or_a_read_only_key_are_their_own_masters() {
     let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else {
         return;
