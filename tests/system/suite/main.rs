@@ -24,6 +24,7 @@ mod forks;
 mod full_disks;
 mod hangs;
 mod http;
+mod limits;
 mod locks;
 mod members;
 mod metrics;
