@@ -141,13 +141,9 @@ impl RunningReads {
         reads
     }
 
-    pub(super) fn set_begun_on_view(&self, name: ReadName, is_running: bool) {
-        let mut names = lock(&self.0.begun_on_views);
-        if is_running {
-            names.push(name);
-        } else if let Some(position) = names.iter().position(|begun| *begun == name) {
-            names.swap_remove(position);
-        }
+    /// The read counts as begun until the applier has replied, so that it's never withdrawn.
+    pub(super) fn begin_on_view(&self, name: ReadName) {
+        lock(&self.0.begun_on_views).push(name);
     }
 
     /// Like [`contains`](Self::contains), but without the reads that wait for a view or a worker.
@@ -181,6 +177,7 @@ impl RunningReads {
         let mut names = lock(&self.0.on_views);
         names.clear();
         names.extend(requests.map(ReadName::of));
+        lock(&self.0.begun_on_views).retain(|begun| names.contains(begun));
     }
 
     pub(crate) fn set_abandoned(&self, name: ReadName, is_abandoned: bool) {

@@ -68,13 +68,13 @@ impl SlowRead {
             return;
         }
 
-        let name = reader.remote().map(|read| ReadName::of(&read.request));
-        name.inspect(|name| self.shared.set_begun_on_view(*name, true));
+        if let Some(read) = reader.remote() {
+            self.shared.begin_on_view(ReadName::of(&read.request));
+        }
         let query = |context: &_| catch(|| view(reader.body(), context, &mut self.reply)).err();
         (self.panic, self.expiry) = show(self.signal.as_ref().map(Signal::borrow), || {
             time_use::observe(&mut self.context, query)
         });
-        name.inspect(|name| self.shared.set_begun_on_view(*name, false));
     }
 
     /// Whether the read was dropped, and so gets no reply.

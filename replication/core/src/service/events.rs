@@ -1,5 +1,7 @@
 //! Bounds the memory that the events of one call take (docs/internals/protocol/services.md#events).
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 
 use super::{ClientId, QueryContext};
@@ -16,8 +18,9 @@ pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 /// They may be for sessions that a broadcast of large ones must not push out.
 const SMALL_BODY_MAX: usize = 1024;
 
-/// Stands for a body that a call had no room for. Only its address means anything.
-static FORGOTTEN: [u8; 1] = [0];
+/// Stands for a body that a call had no room for. Only its address means anything, so it's on the
+/// heap: a static could share its address with an equal constant that a service sends.
+static FORGOTTEN: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0]);
 
 /// Returns [`MESSAGE_BYTES_MAX`], or the size of four maximal events if that is more.
 pub fn message_bytes_max(reply_max: usize) -> usize {

@@ -203,6 +203,8 @@ fn endless_reads_never_take_the_last_free_node() {
 #[test]
 fn a_report_that_the_last_free_node_drops_runs_once_another_is_free() {
     for (path, setup) in [("logged", logged()), ("direct", direct())] {
+        // It may have to wait for the second report to end.
+        let setup = setup.with(|config| config.client.timeout = 10 * SECOND);
         let mut s = start(setup, 3 * SECOND);
         for _ in 0..2 {
             s.client(1).begin(Get(1));
@@ -401,7 +403,9 @@ fn reads_on_views_run_once_each_and_their_replies_are_pulled() {
 #[test]
 fn a_worker_skips_a_read_that_its_client_no_longer_polls() {
     for is_silent in [false, true] {
-        let mut s = start_reports(Scenario::cluster(1).clients(2));
+        // The read must start before its last call.
+        let setup = Scenario::cluster(1).with(|config| config.client.timeout = 10 * SECOND);
+        let mut s = start_reports(setup.clients(2));
         set_read_time(&mut s, 1, Duration::ZERO);
         s.host_mut(1).settings_mut().slow_read_time = 3 * SECOND;
         s.client(1).begin((Class::Read, "report"));

@@ -37,6 +37,8 @@ const SLOW_PERIOD: Duration = Duration::from_secs(60);
 /// How long a node may then take to answer a question. On a busy machine, its network thread can
 /// wait for a CPU for several time slices.
 const SLOW_PATIENCE: Duration = Duration::from_millis(50);
+/// A caller that cancels a read after this long probably has a timeout of its own.
+const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// A complete response to that many `operations`, with replies of about `len` bytes each.
 #[derive(Clone, Copy)]
@@ -502,9 +504,6 @@ impl Sender {
                 self.congestion
                     .on_abandoned(now, claim, request.polled_at(), &mut cx.rng);
             }
-            if let Some(node) = request.watched_node() {
-                self.routing.on_read_timed_out(now, node);
-            }
             self.abandon_operation(now, id, position, sessions, cx);
         }
 
@@ -611,6 +610,8 @@ impl Sender {
                 }
                 if request.is_watched() && request.watch_mut().has_made_last_call() {
                     cx.counters.reads_shed += 1;
+                    // Its workers may all be waiting for a hung disk.
+                    self.routing.on_read_timed_out(now, from);
                     let outcome = Outcome::NotExecuted(NotExecuted::Overloaded);
                     self.complete_request(id, &outcome, sessions, cx);
                     return true;
@@ -1230,6 +1231,11 @@ impl Sender {
             return;
         };
         let operation = &request.operations()[position];
+        let has_waited = now >= operation.shed_at().min(request.first_sent() + LONG_WAIT);
+        if has_waited && let Some(node) = request.watched_node() {
+            self.routing.on_read_timed_out(now, node);
+        }
+
         let ticket = operation.ticket;
         let role = request.role().starting_at(operation);
         tracing::trace!(

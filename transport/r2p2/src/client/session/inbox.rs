@@ -250,7 +250,10 @@ impl Inbox {
     /// Reports the end of a session that had no events, ahead of those of later sessions.
     pub(super) fn report_earlier_end(&mut self) {
         let event = Notification::SessionEnded;
-        self.ready.push_front(Ready { last: 0, event });
+        // An unread end stands for the later ones too, and its session's events must precede it.
+        if self.ready.iter().all(|ready| ready.event != event) {
+            self.ready.push_front(Ready { last: 0, event });
+        }
     }
 
     pub(super) fn check(&self) -> Result<(), String> {

@@ -84,6 +84,7 @@ fn a_read_that_is_withdrawn_after_half_of_its_timeout_is_given_up() {
     let overloaded = Outcome::NotExecuted(NotExecuted::Overloaded);
     assert_eq!(world.only_done().outcome, overloaded);
     assert!(world.sent().is_empty());
+    assert_next_read_leaves(&mut world);
 }
 
 #[test]
@@ -93,7 +94,10 @@ fn after_a_timeout_in_progress_the_next_read_leaves_that_node() {
     answer_polls(&mut world, |_| false);
     world.fire("give up operation");
     world.only_done();
+    assert_next_read_leaves(&mut world);
+}
 
+fn assert_next_read_leaves(world: &mut World) {
     world.read("report");
     world.only_sent();
     world.fire("retransmit request");
