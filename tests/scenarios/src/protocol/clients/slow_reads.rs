@@ -152,7 +152,9 @@ fn a_failover_does_not_repeat_an_answered_read() {
 fn a_node_whose_views_hang_fails_only_one_read_of_a_client() {
     for (path, setup) in paths() {
         let mut s = start_views(setup, 100 * MS);
-        let hung = s.elect();
+        s.client(1).call((Class::Read, "report"));
+        let has_replied = |id: &u16| s.applier(*id).unwrap().counters().reads_executed > 0;
+        let hung = s.all().into_iter().find(has_replied).unwrap();
         s.host_mut(hung).settings_mut().slow_read_time = 600 * SECOND;
 
         let mut failures = 0;
@@ -360,7 +362,8 @@ impl StateMachine for Reports {
     fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
 
     fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
-        reply.write(&[7; 100_000]);
+        // Below the limit, but large enough to be pulled.
+        reply.write(&[7; 60_000]);
     }
 
     fn read_view(&self, _: &[u8]) -> Option<Self> {
