@@ -658,6 +658,8 @@ impl Sender {
             }
             // The leader has chosen this node for a logged read.
             if self.routing.is_shunned(now, from) && self.pass_on(now, id, from, sessions, cx) {
+                // The node may just be overloaded, and then mustn't spend a worker on this copy.
+                self.send_poll(id, Target::Address(from), Notice::LAST_CALL, sessions, cx);
                 return true;
             }
             let wait = self.poll_round_trip(&cx.config);
@@ -755,21 +757,10 @@ impl Sender {
             return false;
         };
 
-        let session = sessions.table.extension(request.role(), &cx.config);
-        let read = Extensions {
-            session,
-            cluster: cx.known_cluster(),
-            ..Extensions::default()
-        };
+        self.send_poll(id, Target::Address(poll.node), poll.number, sessions, cx);
         // A firewall may let us reach the node only through the group's address.
-        let group = poll.was_last_missed.then_some(Target::Group);
-        for target in std::iter::once(Target::Address(poll.node)).chain(group) {
-            if cx.output.is_transmit_queue_full(&cx.config) {
-                break;
-            }
-            let packet = write_poll(request.policy(&cx.config), request.rid(), read, poll.number);
-            cx.output.send(target, packet);
-            cx.counters.polls_sent += 1;
+        if poll.was_last_missed {
+            self.send_poll(id, Target::Group, poll.number, sessions, cx);
         }
 
         self.wake_after(
@@ -780,6 +771,28 @@ impl Sender {
             cx,
         );
         true
+    }
+
+    fn send_poll(
+        &self,
+        id: RequestId,
+        target: Target,
+        number: u64,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
+        if let Some(request) = self.requests.find(id)
+            && !cx.output.is_transmit_queue_full(&cx.config)
+        {
+            let read = Extensions {
+                session: sessions.table.extension(request.role(), &cx.config),
+                cluster: cx.known_cluster(),
+                ..Extensions::default()
+            };
+            let packet = write_poll(request.policy(&cx.config), request.rid(), read, number);
+            cx.output.send(target, packet);
+            cx.counters.polls_sent += 1;
+        }
     }
 
     /// Handles an overdue reply by retransmitting, sending an inquiry, or deferring both.

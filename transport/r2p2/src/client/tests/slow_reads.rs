@@ -103,7 +103,13 @@ fn assert_next_read_leaves(world: &mut World) {
     world.fire("retransmit request");
     let copy = world.only_sent();
     world.receive(NODES[1], &notice_for(&copy));
-    assert_eq!(world.targets(), [Target::Address(NODES[2])]);
+    let [moved, last_call] = world.sent().try_into().unwrap();
+    assert_eq!(moved.target, Target::Address(NODES[2]));
+    assert_eq!(last_call.target, Target::Address(NODES[1]));
+    assert!(Notice::of(&last_call.head.extensions).is_last_call());
+
+    world.receive(NODES[1], &withdrawal_of(&copy));
+    assert!(world.sent().is_empty());
 }
 
 #[test]
