@@ -268,7 +268,7 @@ fn save_entry<S: Any, K: Ord + Clone + 'static, V: Message>(
 
 macro_rules! known {
     ($([$($generics:tt)*] $ty:ty),* => $methods:tt) => {
-        $(impl<$($generics)*> Known for $ty {
+        $(#[doc(hidden)] impl<$($generics)*> Known for $ty {
             #[inline(always)]
             fn keeps_fields(method: &str) -> bool {
                 known!(@is method, $methods)
