@@ -134,6 +134,21 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
 
     let allow = block.allowed_lints();
     let connect = connect(block, client, &quote!(::hovercraft::AsyncClient));
+    // A method of the service wins, and `from` still gives its client an ordered channel.
+    let is_taken = block.methods().iter().any(|it| it.name() == "ordered");
+    let ordered = (!is_taken).then(|| {
+        quote! {
+            #allow
+            impl #client {
+                /// Returns a client whose writes execute in the order in which you call them. See
+                /// [`AsyncClient::ordered`](hovercraft::AsyncClient::ordered).
+                #[must_use]
+                pub fn ordered(&self) -> Self {
+                    Self(self.0.ordered())
+                }
+            }
+        }
+    });
     let channel = quote!(::hovercraft::methods::AsyncChannel<#state>);
     let calls = calls(block, client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
@@ -146,7 +161,7 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
     quote! {
         // Local reads are async without tokio.
         ::hovercraft::__if_tokio! {
-            { #definition<__C = ::hovercraft::AsyncClient<#state>>(__C); #connect }
+            { #definition<__C = ::hovercraft::AsyncClient<#state>>(__C); #connect #ordered }
             else
             { #definition<__C>(__C); }
         }

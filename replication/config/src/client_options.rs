@@ -57,6 +57,9 @@ pub struct ClientOptions {
     /// Whether to batch queued operations into a single request (a bundle). Disable this only to
     /// benchmark the protocol as described in the HovercRaft paper.
     pub bundles: bool,
+    /// Whether a `PipelinedClient`'s writes execute in the order of `submit`. Turn this off if the
+    /// client serves independent callers, so that one failed write doesn't fail the others.
+    pub ordered: bool,
     /// Traces one in this many operations, or none if 0. Use the same value as the nodes.
     pub trace_one_in: u64,
     /// How long a call waits for its reply, including queueing and retransmissions.

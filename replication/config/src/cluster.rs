@@ -1357,6 +1357,7 @@ impl ClusterConfig {
             mode: self.mode,
             direct_reads: self.client.direct_reads,
             bundles: true,
+            ordered: true,
             trace_one_in: self.telemetry.trace_one_in,
             timeout: Duration::from_millis(self.client.operation_timeout_ms),
             session_expiry: None,

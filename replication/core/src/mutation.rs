@@ -203,6 +203,8 @@ mutations! {
         "A session uses the cluster's expiry time instead of its client's";
     AnonymousSessionShown "anonymous-session-shown" "docs/internals/protocol/services.md#session-updates"
         "The service can see the client of an anonymous session";
+    OrderIgnored "order-ignored" "docs/internals/protocol/order.md"
+        "An ordered write is executed without waiting for its predecessor";
     KeepAliveIgnored "keep-alive-ignored" "docs/internals/protocol/services.md#session-updates"
         "A keep-alive does not extend its session";
     MessagesNotRetransmitted "messages-not-retransmitted" "docs/internals/protocol/services.md#events"

@@ -5,6 +5,7 @@
 //!
 //! Import it from `hovercraft::client`, with the `tokio` feature.
 
+mod ordered;
 mod watchdog;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -34,6 +35,7 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 
+use self::ordered::OrderedWrite;
 use self::watchdog::Watchdog;
 
 /// Buffer limit per subscription, beyond which events are only counted as missed. It's large
@@ -48,8 +50,8 @@ type CallResult = Result<Bytes, CallError>;
 /// An async client for the service `S`.
 ///
 /// Clones are cheap, share one socket and session, and can be used from any number of tasks.
-/// Operations in flight may execute in any order, so if one must follow another, await the first
-/// before starting the second.
+/// Operations in flight may execute in any order, except for the writes of an
+/// [`ordered`](Self::ordered) handle.
 ///
 /// To the service, all clones are the same client and hold the same locks. If your tasks act for
 /// different users, set [`ClientOptions::acts_for`] or give each user a client.
@@ -100,6 +102,8 @@ type CallResult = Result<Bytes, CallError>;
 #[derive(Debug)]
 pub struct AsyncClient<S = Bytes> {
     driver: Arc<Driver>,
+    /// For an ordered handle, how many ordered writes had failed when it was made.
+    known_failures: Option<u64>,
     interface: PhantomData<fn() -> S>,
 }
 
@@ -107,6 +111,7 @@ impl<S> Clone for AsyncClient<S> {
     fn clone(&self) -> Self {
         Self {
             driver: Arc::clone(&self.driver),
+            known_failures: self.known_failures,
             interface: PhantomData,
         }
     }
@@ -130,6 +135,7 @@ impl<S: Interface> AsyncClient<S> {
         })?;
         Ok(Self {
             driver: Arc::new(Driver::start(connection)?),
+            known_failures: None,
             interface: PhantomData,
         })
     }
@@ -151,6 +157,24 @@ impl<S: Interface> AsyncClient<S> {
             S::classify(request),
             S::try_encode_request(request).map_err(CallError::from),
         )
+    }
+
+    /// Returns a handle whose writes execute in the order in which you call them.
+    ///
+    /// They're queued by the call, before their future is polled, and dropping the future cancels
+    /// one. Later writes continue after a cancellation or a reply, even an error. Under overload,
+    /// new ones fail with [`CallErrorKind::QueueFull`]. Reads stay concurrent.
+    ///
+    /// If the client gives up on a write, for example after its timeout, no later one runs in its
+    /// place: the outstanding ones fail, and so do all further writes of the existing handles, which
+    /// share one order. Find out where to continue, and take a new handle.
+    #[must_use]
+    pub fn ordered(&self) -> Self {
+        let state = self.driver.shared.state();
+        Self {
+            known_failures: Some(state.map_or(0, |it| it.connection.ordered_failures())),
+            ..self.clone()
+        }
     }
 
     /// Returns the log position of the latest reply to any clone, or the default if there is none
@@ -258,7 +282,18 @@ impl<S: Interface> AsyncClient<S> {
         request: Result<Bytes, CallError>,
     ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
-        async move { decode_reply::<S>(driver.run(class, request?).await?) }
+        let call = request.and_then(|body| match self.known_failures {
+            Some(known) if class == Class::Write => {
+                OrderedWrite::submit(&driver, known, body).map(Call::Queued)
+            }
+            _ => Ok(Call::Unsent(body)),
+        });
+        async move {
+            decode_reply::<S>(match call? {
+                Call::Unsent(body) => driver.run(class, body).await?,
+                Call::Queued(write) => write.result().await?,
+            })
+        }
     }
 }
 
@@ -305,6 +340,12 @@ impl AsyncClient<Bytes> {
     ) -> impl Future<Output = Result<Bytes, CallError>> + Send + use<> {
         self.run(class, Ok(Bytes::copy_from_slice(request)))
     }
+}
+
+/// A call whose future hasn't been polled yet.
+enum Call {
+    Unsent(Bytes),
+    Queued(OrderedWrite),
 }
 
 /// A stream of service events, returned by [`AsyncClient::subscribe`].
@@ -574,6 +615,17 @@ impl Shared {
         Ok(added)
     }
 
+    /// Cancels an operation whose future was dropped, unless it has completed.
+    fn cancel(&self, ticket: Ticket) {
+        // Don't wake the driver. A large job that is being dropped would free one slot after
+        // another, and all of it would be sent. The operation's reply or timer wakes it instead.
+        if let Ok(mut state) = self.running()
+            && state.pending_calls.remove(&ticket).is_some()
+        {
+            state.connection.cancel(ticket);
+        }
+    }
+
     /// Awaits the driver's answer. Returns `None` if it gives none, or if the process has forked.
     async fn answer<T>(&self, mut answer: oneshot::Receiver<T>) -> Option<T> {
         poll_fn(|context| match Pin::new(&mut answer).poll(context) {
@@ -811,17 +863,8 @@ impl<'a> Operation<'a> {
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        if self.is_complete {
-            return;
-        }
-
-        let Ok(mut state) = self.shared.running() else {
-            return;
-        };
-        // Don't wake the driver. A large job that is being dropped would free one slot after
-        // another, and all of it would be sent. The operation's reply or timer wakes it instead.
-        if state.pending_calls.remove(&self.ticket).is_some() {
-            state.connection.cancel(self.ticket);
+        if !self.is_complete {
+            self.shared.cancel(self.ticket);
         }
     }
 }

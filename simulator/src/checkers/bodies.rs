@@ -41,8 +41,7 @@ pub fn check_body(
         request.key,
         body,
     );
-    // The operation count distinguishes a bundle from a single operation with the same bytes.
-    if digest.0 ^ u128::from(request.operations() - 1) == request.identity.0 {
+    if digest.0 ^ request.shape() == request.identity.0 {
         Ok(())
     } else {
         Err(Violation::BodyWrong { node, index })

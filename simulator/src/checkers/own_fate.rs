@@ -1,13 +1,15 @@
 //! A client treats each operation individually, even within a bundle.
 //!
 //! - An operation finishes exactly once: by its own deadline, or immediately if it's cancelled.
-//! - The client doesn't abandon an operation before that, unless it has lost its key.
+//! - The client doesn't abandon an operation before that, unless it has lost its key, or has given
+//!   up on an earlier ordered write.
 //! - No packet carries a finished operation, or a body other than the submitted one.
 //! - A bundle holds only reads or only writes, as classified by the application.
 //!
 //! See docs/internals/protocol/bundles.md.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use r2p2::Instant;
@@ -27,6 +29,10 @@ pub struct OwnFate {
     deadlines: BTreeSet<(Instant, Ticket)>,
     /// Session id and seq of each operation that was sent.
     session_seqs: BTreeMap<Ticket, SessionSeq>,
+    /// Whether the client's writes are ordered.
+    is_ordered: bool,
+    /// The writes in this range were outstanding when the client gave up on the one before it.
+    doomed: Range<Ticket>,
 }
 
 #[derive(Debug)]
@@ -44,7 +50,19 @@ impl OwnFate {
             pending: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             session_seqs: BTreeMap::new(),
+            is_ordered: false,
+            doomed: Ticket(0)..Ticket(0),
         }
+    }
+
+    /// Whether the application submits all writes as ordered ones.
+    pub fn is_ordered(&self) -> bool {
+        self.is_ordered
+    }
+
+    /// Must be called before the first operation.
+    pub fn set_ordered(&mut self) {
+        self.is_ordered = true;
     }
 
     /// Records an operation that the client has accepted.
@@ -71,16 +89,31 @@ impl OwnFate {
 
     /// Checks that a completion is for an open operation, and doesn't abandon it early.
     pub fn check_completion(
-        &self,
+        &mut self,
         now: Instant,
         completion: &Completion,
         may_have_lost_key: bool,
     ) -> Result {
         let ticket = completion.ticket;
-        let Some(&Submitted { deadline, .. }) = self.pending.get(&ticket) else {
+        let Some(&Submitted {
+            class, deadline, ..
+        }) = self.pending.get(&ticket)
+        else {
             return Err(self.violation(format!("completed {ticket:?}, which is not open")));
         };
-        if completion.outcome == Outcome::Unknown && now < deadline && !may_have_lost_key {
+        let is_chained = self.is_ordered && class == Class::Write;
+        let is_doomed = is_chained && self.doomed.contains(&ticket);
+        let has_failed = matches!(
+            completion.outcome,
+            Outcome::Unknown | Outcome::Expired | Outcome::ClusterReplaced
+        );
+        if is_chained && has_failed && !is_doomed && deadline != Instant::ZERO {
+            let newest = self.pending.keys().next_back().unwrap_or(&ticket);
+            self.doomed = ticket..Ticket(newest.0 + 1);
+        }
+
+        let is_excused = may_have_lost_key || is_doomed;
+        if completion.outcome == Outcome::Unknown && now < deadline && !is_excused {
             return Err(self.violation(format!(
                 "abandoned {ticket:?} at {now:?}, but it is due at {deadline:?}"
             )));

@@ -290,6 +290,10 @@ impl SessionModel {
         if seq < session.first_unacked {
             return Effect::BelowWindow;
         }
+        let is_pending = |seq| seq >= session.first_unacked && !session.written.contains(&seq);
+        if is_pending(seq) && entry.predecessor().is_some_and(is_pending) {
+            return Effect::Early;
+        }
         if seq - session.first_unacked >= limits.seq_window {
             return Effect::AboveWindow;
         }

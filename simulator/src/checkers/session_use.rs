@@ -271,13 +271,14 @@ impl SessionUse {
 
         let current = core.session();
         self.current = current;
+        let is_ordered = core.counters().ordered_writes_failed > 0;
         self.sessions.retain(|id, session| {
             session.highest_seq_when_idle = session.highest_seq;
-            session.first_unacked_when_idle = session
-                .seqs_in_flight
-                .first()
-                .copied()
-                .unwrap_or(session.highest_seq + 1);
+            let first = session.seqs_in_flight.first().copied();
+            // Ordered writes that have failed together are acknowledged together.
+            if !(is_ordered && first.is_some() && first < session.abandoned) {
+                session.first_unacked_when_idle = first.unwrap_or(session.highest_seq + 1);
+            }
             current == Some(*id) || !session.seqs_in_flight.is_empty()
         });
 

@@ -563,6 +563,9 @@ pub enum Violation {
     /// A client mishandled a bundled operation; see [`super::own_fate`].
     #[error("client {client} {what} (see docs/internals/protocol/bundles.md)")]
     FateShared { client: usize, what: String },
+    /// A client's ordered writes were executed in another order.
+    #[error("client {client} {what} (see docs/internals/protocol/order.md)")]
+    OrderBroken { client: usize, what: String },
     /// A client reported an unjustified outcome; see [`super::outcomes`].
     #[error("client {client} {what} (see docs/internals/protocol/sessions.md)")]
     OutcomeUnfounded { client: usize, what: String },

@@ -39,6 +39,9 @@ pub(super) fn describe_outcome(outcome: &Outcome, reply: fn(&[u8]) -> String) ->
         Outcome::NotExecuted(NotExecuted::Overloaded) => "not executed: overloaded".to_owned(),
         Outcome::NotExecuted(NotExecuted::Dropped) => "not executed: dropped".to_owned(),
         Outcome::NotExecuted(NotExecuted::NeverSent) => "not executed: never sent".to_owned(),
+        Outcome::NotExecuted(NotExecuted::EarlierWriteFailed) => {
+            "not executed: an earlier write failed".to_owned()
+        }
         Outcome::NotExecuted(NotExecuted::Key(_)) => "not executed: key refused".to_owned(),
         Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
         Outcome::Unknown => "unknown".to_owned(),

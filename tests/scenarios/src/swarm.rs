@@ -419,7 +419,7 @@ fn outlier_seeds_are_clean_apart_from_bounds() {
 fn kept_seeds_are_clean() {
     // These runs predate the following features, which would change their schedules.
     let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot,\
-                 impatience,late-requests,ambushes,late-clocks,late-restores,bugs";
+                 impatience,late-requests,ambushes,late-clocks,late-restores,bugs,ordered";
     let older = KEPT
         .iter()
         .map(|seed| format!("--seed {seed} --without bundles,{later}"));

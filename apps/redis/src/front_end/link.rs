@@ -154,6 +154,8 @@ impl Link {
             direct_reads: false,
             // Blocked and subscribed clients reconnect, so new permissions apply to all commands.
             keeps_session: false,
+            // The connections are independent, and each has only one part in flight.
+            ordered: false,
             ..options.clone()
         };
 

@@ -40,6 +40,7 @@ impl Session {
             session_expiry: Some(SESSION_EXPIRY),
             timeout: CALL_TIMEOUT,
             direct_reads: false,
+            ordered: false,
             ..options.clone()
         };
         Ok(Self {

@@ -454,7 +454,12 @@ impl<'a> Worker<'a> {
                     .options
                     .as_ref()
                     .map_err(|error| io::Error::other(error.to_string()))?;
-                slot.insert(PipelinedClient::connect(options).map_err(io::Error::other)?)
+                // Each operation stands for an independent caller.
+                let options = ClientOptions {
+                    ordered: false,
+                    ..options.clone()
+                };
+                slot.insert(PipelinedClient::connect(&options).map_err(io::Error::other)?)
             }
         };
         Ok(client)

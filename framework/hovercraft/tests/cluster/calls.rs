@@ -382,6 +382,37 @@ fn a_full_queue_refuses_an_operation() {
 }
 
 #[test]
+fn no_write_is_accepted_until_the_caller_knows_that_an_earlier_one_has_failed() {
+    let options = ClientOptions {
+        timeout: Duration::from_millis(20),
+        ..without_nodes()
+    };
+    let mut client = PipelinedClient::<Notes>::connect(&options).unwrap();
+    client.submit(&add("a")).unwrap();
+    while client.outstanding() > 0 {
+        client.next_event(options.timeout).unwrap();
+    }
+    assert_eq!(
+        failure(client.submit(&add("b"))),
+        (CallErrorKind::QueueFull, Executed::No)
+    );
+    assert_eq!(client.wait(GUARD).unwrap().len(), 1);
+    client.submit(&add("a")).unwrap();
+
+    runtime().block_on(async {
+        let client = AsyncClient::<Notes>::connect(&options).unwrap();
+        let ordered = client.ordered();
+        let unavailable = (CallErrorKind::Unavailable, Executed::No);
+        assert_eq!(failure(ordered.call(&add("a")).await), unavailable);
+        assert_eq!(
+            failure(ordered.call(&add("b")).await),
+            (CallErrorKind::Cancelled, Executed::No)
+        );
+        assert_eq!(failure(client.ordered().call(&add("a")).await), unavailable);
+    });
+}
+
+#[test]
 fn a_cancelled_operation_may_have_been_executed_only_if_it_was_sent() {
     let cluster = notes(1);
     let mut client = PipelinedClient::<Notes>::connect(&cluster.options()).unwrap();

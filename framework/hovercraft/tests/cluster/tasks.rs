@@ -59,6 +59,19 @@ fn tasks_share_one_client_and_each_operation_is_executed_once() {
 }
 
 #[test]
+fn the_writes_of_an_ordered_handle_execute_in_the_order_of_the_calls() {
+    let cluster = Cluster::start_unicast(3);
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let ordered = client.ordered();
+        let calls: Vec<_> = (0..500).map(|_| ordered.call(b"add a 1")).collect();
+        for (position, call) in calls.into_iter().enumerate().rev() {
+            assert_eq!(number(call.await), position as u64 + 1);
+        }
+    });
+}
+
+#[test]
 fn a_dropped_future_abandons_its_operation_and_frees_capacity_for_another() {
     let gate = Arc::new(Gate::default());
     let cluster = Cluster::with_service(

@@ -33,6 +33,8 @@ pub enum Effect {
     BelowWindow,
     /// The request is above its session's window.
     AboveWindow,
+    /// The request has overtaken the write that it must follow.
+    Early,
     /// The operation has failed, or the cluster has dropped it.
     Skipped,
     /// The work was ignored because the service has panicked.
@@ -113,6 +115,8 @@ r2p2::counters! {
     entries_ignored_below_window,
     /// Log entries ignored because their sequence number was above the session's window.
     entries_ignored_above_window,
+    /// Ordered writes ignored because they had overtaken an earlier one. Their client sends them again.
+    entries_ignored_early,
     /// Operations that were dropped, because they failed or an operator skipped them.
     entries_ignored_excluded,
     /// Work items, such as committed entries, ignored after the service panicked.
@@ -194,6 +198,7 @@ impl ApplierCounters {
             Effect::Expired => &mut self.entries_ignored_session_expired,
             Effect::BelowWindow => &mut self.entries_ignored_below_window,
             Effect::AboveWindow => &mut self.entries_ignored_above_window,
+            Effect::Early => &mut self.entries_ignored_early,
             Effect::Skipped => &mut self.entries_ignored_excluded,
             Effect::Halted => &mut self.work_ignored_service_halted,
             Effect::ReplyRetransmitted => &mut self.retransmissions_answered,

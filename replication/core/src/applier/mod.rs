@@ -141,6 +141,7 @@ struct RequestState {
     /// `None` if the request is sessionless or its session isn't open.
     session: Option<Handle>,
     context: QueryContext,
+    has_early_write: bool,
 }
 
 impl Applier {
@@ -601,6 +602,7 @@ impl Applier {
                         is_replier,
                         session: self.replicated.enter_session(index, &entry.request),
                         context,
+                        has_early_write: false,
                     };
                     self.execute_operations(shared, committed, started, send, should_continue)
                 }
@@ -662,7 +664,7 @@ impl Applier {
                         "entry {} has started, but its session refuses it",
                         operation.index
                     );
-                    self.decline(admission, &shared, operation, send)
+                    self.decline(admission, &mut shared, operation, send)
                 }
             };
 
@@ -943,7 +945,7 @@ impl Applier {
     fn decline(
         &mut self,
         admission: Admission,
-        shared: &RequestState,
+        shared: &mut RequestState,
         operation: &Committed,
         send: &mut Transmit<'_>,
     ) -> Effect {
@@ -999,6 +1001,14 @@ impl Applier {
                         .send_drop(request, &mut self.counters, send);
                 }
                 Effect::AboveWindow
+            }
+            Admission::Early => {
+                // One DROP is enough for a bundle.
+                if is_replier && !std::mem::replace(&mut shared.has_early_write, true) {
+                    self.reply_writer
+                        .send_early_drop(request, &mut self.counters, send);
+                }
+                Effect::Early
             }
             // The client has its reply or has abandoned the operation, so it needs no answer.
             Admission::BelowWindow => Effect::BelowWindow,
@@ -1080,6 +1090,7 @@ impl Applier {
             is_replier,
             session,
             context,
+            ..
         }: &mut RequestState,
         operation: &Committed,
         started: &mut Option<Started>,
@@ -1219,7 +1230,7 @@ impl Applier {
         if is_replier && let Some(nonce) = entry.request.session {
             // The reply carries the new id, and echoes the nonce by which the client recognizes it.
             let request = RequestHead {
-                session: Some(Session { client, ..nonce }),
+                session: Some(self.settings().opened_session(client, nonce)),
                 ..entry.request
             };
             let Settings {

@@ -73,6 +73,7 @@ impl Pipeline {
         let next_expiry = replicated.next_expiry();
         let mut time = replicated.sessions().time();
         let mut begun_sessions: Vec<Session> = Vec::new();
+        let mut begun_writes: Vec<(u64, Option<u64>)> = Vec::new();
         // Other work, such as a direct read or a snapshot, has to see the state of its place in the
         // queue, so nothing after it may begin.
         let entries = upcoming.map_while(|work| match work {
@@ -106,10 +107,16 @@ impl Pipeline {
                     .any(|earlier| excludes(earlier, &session))
                     && !mutated!(CopiesBegun);
                 let sessions = replicated.sessions();
-                if is_excluded || !sessions.would_admit(session, entry.request.key) {
+                let is_in_order = sessions.is_in_order(entry)
+                    || begun_writes.contains(&(session.client, entry.predecessor()));
+                if is_excluded || !is_in_order || !sessions.would_admit(session, entry.request.key)
+                {
                     return;
                 }
                 begun_sessions.push(session);
+                if !entry.read_only {
+                    begun_writes.push((session.client, Some(session.seq)));
+                }
             }
 
             let is_executed_here = !entry.read_only || (entry.replier == self.me && !replayed);

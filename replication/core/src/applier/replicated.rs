@@ -826,6 +826,15 @@ impl Replicated {
     #[inline(always)]
     pub(super) fn admit(&mut self, session_handle: Option<Handle>, entry: &Entry) -> Admission {
         match (entry.request.session, session_handle) {
+            (Some(_), Some(session))
+                if entry.request.after != 0
+                    && guard!(
+                        "write-before-predecessor",
+                        self.sessions.is_early(session, entry)
+                    ) =>
+            {
+                Admission::Early
+            }
             (Some(Session { seq, .. }), Some(session)) => {
                 self.sessions.admit_in(session, seq, entry.read_only)
             }

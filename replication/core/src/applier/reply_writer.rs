@@ -4,7 +4,7 @@ use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::{Responses, SharedResponse};
 use r2p2::wire::{
     ClientKey, Extensions, Feedback, MessageType, Policy, Pull, ReplyStatus, SEAL_LEN, Session,
-    Timing, write_drop_for,
+    Timing, write_drop_for, write_early_drop,
 };
 
 use super::unacknowledged::Outgoing;
@@ -251,6 +251,20 @@ impl ReplyWriter {
     ) {
         let to = self.responses.destination(request.client);
         send(to, write_drop_for(request.rid, &request.reply_extensions()));
+        counters.drops_sent += 1;
+    }
+
+    pub(super) fn send_early_drop(
+        &self,
+        request: &RequestHead,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        let to = self.responses.destination(request.client);
+        send(
+            to,
+            write_early_drop(request.rid, &request.reply_extensions()),
+        );
         counters.drops_sent += 1;
     }
 

@@ -150,6 +150,7 @@ impl Committed {
                 reads,
                 refused,
                 first_seq,
+                first_after: request.after,
                 current,
             }),
         }
@@ -195,6 +196,7 @@ struct Bundle<'a> {
     reads: u32,
     refused: u32,
     first_seq: u64,
+    first_after: u16,
     current: Committed,
 }
 
@@ -230,6 +232,10 @@ impl Operations<'_> {
         {
             request.rid = item.rid;
             session.seq = bundle.first_seq.wrapping_add(item.offset.into());
+            // All operations wait for the same write, so that none can overtake the first.
+            if bundle.first_after != 0 {
+                request.after = bundle.first_after.saturating_add(item.offset);
+            }
             request.body_len = item.body.len() as u32;
             current.body = whole.body.slice(item.body);
         }

@@ -140,6 +140,11 @@ impl CallError {
                 let reason = format!("the client could not send the request within {timeout:?}");
                 Self::new(Kind::Unavailable, Executed::No, reason).with_diagnosis(diagnosis)
             }
+            Outcome::NotExecuted(NotExecuted::EarlierWriteFailed) => Self::new(
+                Kind::Cancelled,
+                Executed::No,
+                "an earlier write has failed, and this one must not run in its place",
+            ),
             Outcome::TooLarge { limit } => Self::request_too_large(limit),
             Outcome::Unknown => {
                 let reason = format!("no reply arrived within {timeout:?}");
@@ -205,7 +210,7 @@ impl From<SubmitError> for CallError {
     #[cold]
     fn from(error: SubmitError) -> Self {
         match error {
-            SubmitError::Full { .. } => {
+            SubmitError::Full { .. } | SubmitError::Overloaded => {
                 Self::new(CallErrorKind::QueueFull, Executed::No, error.to_string())
             }
             SubmitError::TooLarge { limit, .. } => Self::request_too_large(limit),

@@ -137,6 +137,13 @@ impl Endpoint {
         self.core.submit(now, class, body)
     }
 
+    /// Submits an ordered write.
+    ///
+    /// See [`Client::submit_ordered`].
+    pub fn submit_ordered(&mut self, now: Instant, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.core.submit_ordered(now, body)
+    }
+
     /// Sends an admin request to one node.
     ///
     /// See [`Client::submit_admin`].

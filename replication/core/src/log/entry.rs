@@ -57,6 +57,9 @@ pub struct RequestHead {
     pub rid: u16,
     /// The session and sequence number, if any. `client == 0` requests a new session.
     pub session: Option<Session>,
+    /// How far the seq is above that of a write which must be executed first, or 0
+    /// (docs/internals/protocol/order.md).
+    pub after: u16,
     /// Nonce of a sessionless request, echoed in every reply, or 0.
     pub nonce: u64,
     /// The request's [`identity`]. Writes in `unreplicated` mode don't need one and use 0.
@@ -104,6 +107,7 @@ impl RequestHead {
         client: Address::NONE,
         rid: 0,
         session: None,
+        after: 0,
         nonce: 0,
         identity: Digest(0),
         body_len: 0,
@@ -140,12 +144,26 @@ impl RequestHead {
             client,
             rid,
             session,
+            after: extensions.after.unwrap_or(0),
             nonce,
             key,
             credential,
             bundling,
             ..Self::NONE
         }
+    }
+
+    /// Distinguishes the identities of requests with the same bytes: a bundle from a single
+    /// operation, and a write that may be too early from its copy that no longer has to wait.
+    #[inline]
+    pub fn shape(&self) -> u128 {
+        u128::from(self.operations() - 1) | u128::from(self.after != 0) << 8
+    }
+
+    /// Whether the log can store [`after`](Self::after) with this request.
+    pub(crate) fn has_valid_order(&self) -> bool {
+        let fits = |it: Session| it.client != 0 && (1..1 << AFTER_SHIFT).contains(&it.seq);
+        self.session.is_some_and(fits) && u64::from(self.after) <= SEQ_WINDOW_MAX
     }
 
     /// Returns the number of operations in the request.
@@ -342,6 +360,16 @@ impl Entry {
             && TickEntry::parse(body).is_some_and(|tick| tick.timers_max > 0)
     }
 
+    /// The seq of the write that must be executed before this operation, if any. A read never
+    /// waits, even if its client took it for a write.
+    #[inline]
+    pub fn predecessor(&self) -> Option<u64> {
+        if self.request.after == 0 || self.read_only {
+            return None;
+        }
+        Some((self.request.session?.seq).saturating_sub(self.request.after.into()))
+    }
+
     /// Number of operations that are reads.
     pub const fn read_count(&self) -> u8 {
         match self.request.bundling {
@@ -445,6 +473,13 @@ const BUNDLE_BIT: u32 = 1 << 30;
 /// distance.
 const REFUSED_BIT: u32 = 1 << 28;
 
+/// Marks the seq of an ordered write, whose upper bits hold [`RequestHead::after`]. No seq in a
+/// session is that large, and an older archiver copies it without looking.
+const AFTER_BIT: u64 = 1 << 63;
+const AFTER_SHIFT: u32 = 49;
+
+const _: () = assert!(SEQ_WINDOW_MAX < AFTER_BIT >> AFTER_SHIFT);
+
 /// Maximum distance from a session's `first_unacked` to a bundle's sequence number.
 pub(crate) const BUNDLE_DISTANCE_MAX: u64 = SEQ_WINDOW_MAX;
 
@@ -498,6 +533,11 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
         len_flags |= OVER_QUOTA_BIT;
     }
 
+    let seq_field = match head.after {
+        0 => session.seq,
+        after => session.seq | AFTER_BIT | u64::from(after) << AFTER_SHIFT,
+    };
+
     let mut bytes = [0; HEAD_LEN];
     bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
@@ -505,7 +545,7 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes[20..24].copy_from_slice(&(head.body_len | len_flags).to_be_bytes());
     bytes[24..32].copy_from_slice(&head.key.to_be_bytes());
     bytes[32..40].copy_from_slice(&session.client.to_be_bytes());
-    bytes[40..48].copy_from_slice(&session.seq.to_be_bytes());
+    bytes[40..48].copy_from_slice(&seq_field.to_be_bytes());
     bytes[48..56].copy_from_slice(&unacked_field.to_be_bytes());
     bytes[56..72].copy_from_slice(&head.identity.0.to_be_bytes());
     bytes[72] = head.credential.to_bits();
@@ -520,6 +560,14 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
+    // Outside a session, the field holds an arbitrary nonce.
+    let (seq, after) = match u64_at(40) {
+        field if field & AFTER_BIT != 0 && has_session && u64_at(32) != 0 => (
+            field & ((1 << AFTER_SHIFT) - 1),
+            ((field & !AFTER_BIT) >> AFTER_SHIFT) as u16,
+        ),
+        field => (field, 0),
+    };
     let flags = REFUSED_BIT | OVER_QUOTA_BIT;
     let (body_len, bundling, first_unacked) = match u32_at(20) & !flags {
         len if len & BUNDLE_BIT == 0 => (len, Bundling::Single, u64_at(48)),
@@ -542,17 +590,13 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
                 reads,
                 refused,
             };
-            (
-                u16_at(22).into(),
-                bundling,
-                u64_at(40).wrapping_sub(distance),
-            )
+            (u16_at(22).into(), bundling, seq.wrapping_sub(distance))
         }
     };
 
     let session = has_session.then(|| Session {
         client: u64_at(32),
-        seq: u64_at(40),
+        seq,
         first_unacked,
     });
     RequestHead {
@@ -564,6 +608,7 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         is_refused: u32_at(20) & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
         is_over_quota: u32_at(20) & OVER_QUOTA_BIT != 0,
         session,
+        after,
         nonce: if has_session { 0 } else { u64_at(40) },
         identity: Digest(u128::from(u64_at(56)) << 64 | u128::from(u64_at(64))),
         key: u64_at(24),
@@ -591,6 +636,7 @@ mod tests {
                     seq: 9,
                     first_unacked: 8,
                 }),
+                after: 0,
                 nonce: 0,
                 identity: Digest(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
                 body_len: 24,
@@ -749,6 +795,7 @@ mod tests {
             let head = RequestHead {
                 session,
                 bundling,
+                after: distance as u16,
                 body_len: 1400,
                 is_over_quota: refused > 2,
                 credential: Credential::new(15, ClientKey::OPERATE),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use r2p2::wire::{ClientKey, KeyEpochs, SessionTerms};
+use r2p2::wire::{ClientKey, KeyEpochs, Session, SessionTerms};
 
 use crate::Format;
 use crate::id::{ClusterId, LogIndex};
@@ -132,6 +132,21 @@ impl Settings {
     /// Whether the cluster id and service version are set, as a settings entry requires.
     pub fn is_complete(&self) -> bool {
         self.cluster.is_complete() && self.service_version() > 0
+    }
+
+    /// Whether all members make an ordered write wait for its predecessor.
+    pub(crate) fn keeps_order(&self) -> bool {
+        self.service.format() > Format::FIRST
+    }
+
+    /// The session extension of the reply to `request`, which has opened session `client`.
+    pub(crate) fn opened_session(&self, client: u64, request: Session) -> Session {
+        let keeps_order = u64::from(self.keeps_order()) * Session::KEEPS_ORDER;
+        Session {
+            client,
+            seq: request.seq,
+            first_unacked: request.first_unacked | keeps_order,
+        }
     }
 
     /// The active version, or 0 until an entry sets it.

@@ -182,7 +182,7 @@ fn any_body() -> impl Strategy<Value = Bytes> {
 prop_compose! {
     fn any_head()(
         ip in any::<u32>(), port in any::<u16>(), rid in any::<u16>(), identity in any::<u128>(),
-        session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())),
+        session in prop::option::of((any::<u64>(), 0..NUMBER_MAX, any::<u64>())),
         key in any::<u64>(), nonce in any::<u64>(), credential in any::<u8>(),
     ) -> RequestHead {
         RequestHead {

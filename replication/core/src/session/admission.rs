@@ -18,6 +18,8 @@ pub enum Admission {
     BelowWindow,
     /// The seq is beyond the session's window; drop the request.
     AboveWindow,
+    /// The write that this one must follow hasn't been executed; drop the request.
+    Early,
     /// The session is unknown or has expired; reply EXPIRED.
     Expired,
 }

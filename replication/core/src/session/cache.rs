@@ -159,6 +159,7 @@ impl ReplyCache {
         *self.open_run.insert(self.runs.push_back(run))
     }
 
+    #[inline(always)]
     fn close_run(&mut self) {
         let Some(open) = self.open_run.take() else {
             return;

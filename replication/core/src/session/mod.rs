@@ -24,7 +24,7 @@ use r2p2::wire::{KeyEpochs, ReplyStatus, Session, SessionTerms};
 use r2p2::{Address, Handle, Instant, OrderedSlab};
 
 use crate::id::LogIndex;
-use crate::log::entry::RequestHead;
+use crate::log::entry::{Entry, RequestHead};
 pub use crate::log::settings::{REPLY_OVERHEAD, SessionLimits};
 use crate::mixing::mix;
 use crate::service::{Caller, ClientId, Descriptor, SessionEnd};
@@ -597,6 +597,30 @@ impl SessionTable {
         }
     }
 
+    /// Whether `entry` has no predecessor, or one that has been executed or never will be.
+    #[inline]
+    pub(crate) fn is_in_order(&self, entry: &Entry) -> bool {
+        entry.predecessor().is_none()
+            || (entry.request.session)
+                .and_then(|session| self.find(session.client, entry.request.key))
+                .is_some_and(|handle| !self.is_early(handle, entry))
+    }
+
+    /// The opposite of [`is_in_order`](Self::is_in_order), for a known session.
+    #[inline]
+    pub(crate) fn is_early(&self, handle: Handle, entry: &Entry) -> bool {
+        let (Some(session), Some(predecessor)) = (entry.request.session, entry.predecessor())
+        else {
+            return false;
+        };
+        let window = &self.sessions.get(handle).window;
+        // A write that has been executed may still get its cached reply.
+        predecessor >= window.first().max(session.first_unacked)
+            && !window.contains(predecessor)
+            && !window.contains(session.seq)
+            && !mutated!(OrderIgnored)
+    }
+
     pub(crate) fn would_admit(&self, request: Session, owner: u64) -> bool {
         let Some(handle) = self.find(request.client, owner) else {
             return false;
@@ -757,6 +781,7 @@ impl SessionTable {
     }
 
     /// Marks a session as used, and forgets its operations below `first_unacked`.
+    #[inline(always)]
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, sender: Sender) {
         let session = self.sessions.get_mut(handle);
         verify!(

@@ -29,7 +29,11 @@ impl<S: Interface> Client<S> {
     /// Fails if the key file is unusable, no socket can send to the cluster, or the encoding
     /// doesn't support one of the types of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        PipelinedClient::connect(options).map(|pipelined| Self { pipelined })
+        let options = ClientOptions {
+            ordered: false,
+            ..options.clone()
+        };
+        PipelinedClient::connect(&options).map(|pipelined| Self { pipelined })
     }
 
     /// Sends a request and waits for the reply.

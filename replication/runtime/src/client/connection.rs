@@ -177,6 +177,39 @@ impl Connection {
 
     /// Queues an operation. Exactly one completion will carry the returned ticket.
     pub fn submit(&mut self, class: Class, body: Bytes) -> Result<Ticket, CallError> {
+        self.submit_with(class, |core, now| Ok(core.submit(now, class, body)?))
+    }
+
+    /// Like [`submit`](Self::submit), for a write that must follow the earlier ones from here.
+    ///
+    /// Fails with `refusal` if there are more [failures](Self::ordered_failures) than the caller
+    /// knows of, because it may still rely on such a write.
+    pub fn submit_ordered(
+        &mut self,
+        body: Bytes,
+        known_failures: u64,
+        refusal: (CallErrorKind, &'static str),
+    ) -> Result<Ticket, CallError> {
+        // A change of key during this very call can fail a write.
+        self.submit_with(Class::Write, |core, now| {
+            if core.counters().ordered_writes_failed != known_failures {
+                return Err(CallError::new(refusal.0, Executed::No, refusal.1));
+            }
+            Ok(core.submit_ordered(now, body)?)
+        })
+    }
+
+    /// Changes whenever the client gives up on an ordered write.
+    pub fn ordered_failures(&self) -> u64 {
+        self.core.counters().ordered_writes_failed
+    }
+
+    #[inline(always)]
+    fn submit_with(
+        &mut self,
+        class: Class,
+        submit: impl FnOnce(&mut Endpoint, Instant) -> Result<Ticket, CallError>,
+    ) -> Result<Ticket, CallError> {
         self.reconnect_if_forked().map_err(|error| {
             CallError::new(
                 CallErrorKind::ClientStopped,
@@ -186,7 +219,7 @@ impl Connection {
         })?;
         let now = self.clock.now();
         self.update_key(now);
-        let ticket = self.core.submit(now, class, body)?;
+        let ticket = submit(&mut self.core, now)?;
         self.can_skip_receive = self.core.outstanding() == 1;
         if let Some(tracer) = &mut self.tracer {
             tracer.on_submitted(ticket, class);

@@ -41,8 +41,11 @@ pub struct Completion<R = Bytes> {
 /// [`poll`](Self::poll) and [`flush`](Self::flush), and small operations submitted between those
 /// calls are bundled into one request.
 ///
-/// Operations in flight may execute in any order. If one must follow another, submit it after the
-/// first has completed.
+/// # Order
+/// Writes execute in the order of `submit`, unless you turn off [`ClientOptions::ordered`]. Later
+/// ones continue after a reply, even an error, and after [`cancel`](Self::cancel). If the client
+/// gives up on a write, for example after its timeout, all later outstanding ones fail with it, and
+/// none of them runs unless it does. Reads may overtake writes and each other.
 ///
 /// ```no_run
 /// # mod hovercraft { pub use {hovercraft_config as config, hovercraft_runtime::client}; }
@@ -67,6 +70,8 @@ pub struct Completion<R = Bytes> {
 pub struct PipelinedClient<S = Bytes> {
     connection: Connection,
     cancelled: BTreeSet<Ticket>,
+    /// How many failures of ordered writes the caller has been told of, or `None` without order.
+    known_failures: Option<u64>,
     interface: PhantomData<fn() -> S>,
 }
 
@@ -80,6 +85,7 @@ impl<S: Interface> PipelinedClient<S> {
         Ok(Self {
             connection: Connection::open_for::<S>(options)?,
             cancelled: BTreeSet::new(),
+            known_failures: options.ordered.then_some(0),
             interface: PhantomData,
         })
     }
@@ -95,7 +101,18 @@ impl<S: Interface> PipelinedClient<S> {
     pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {
         let class = S::classify(request);
         let body = S::try_encode_request(request)?;
-        self.connection.submit(class, body)
+        self.enqueue(class, body)
+    }
+
+    fn enqueue(&mut self, class: Class, body: Bytes) -> Result<Ticket, CallError> {
+        match self.known_failures {
+            Some(known) if class == Class::Write => {
+                let reason = "an earlier write has failed; take its completion first";
+                let refusal = (CallErrorKind::QueueFull, reason);
+                self.connection.submit_ordered(body, known, refusal)
+            }
+            _ => self.connection.submit(class, body),
+        }
     }
 
     /// Cancels an operation, and returns whether it was still in flight.
@@ -158,6 +175,10 @@ impl<S: Interface> PipelinedClient<S> {
         &mut self,
         completed: Vec<r2p2::client::Completion>,
     ) -> Vec<Completion<S::Reply>> {
+        if let Some(known) = &mut self.known_failures {
+            *known = self.connection.ordered_failures();
+        }
+
         let decode = |completion: r2p2::client::Completion| {
             let ticket = completion.ticket;
             let cancelled = |reason| {
@@ -324,7 +345,7 @@ impl<S: Service> PipelinedClient<S> {
     ) -> Result<Ticket, CallError> {
         let class = <S as Service>::classify(request);
         let body = encode_idempotent::<S>(key, request)?;
-        self.connection.submit(class, body)
+        self.enqueue(class, body)
     }
 }
 
@@ -335,6 +356,6 @@ impl PipelinedClient<Bytes> {
     /// See [`Interface::classify`] for what the class means.
     pub fn submit_as(&mut self, class: Class, request: &[u8]) -> Result<Ticket, CallError> {
         let body = Bytes::copy_from_slice(request);
-        self.connection.submit(class, body)
+        self.enqueue(class, body)
     }
 }

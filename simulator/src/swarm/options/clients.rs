@@ -22,6 +22,8 @@ pub struct ClientOptions {
     /// Limits clients with sessions to this many request ids, so that late duplicate replies meet
     /// reused ids.
     pub few_rids: Option<usize>,
+    /// Clients with sessions keep their writes in order.
+    pub ordered: bool,
 }
 
 impl ClientOptions {
@@ -43,6 +45,7 @@ impl ClientOptions {
             few_rids: sampler
                 .chance("few rids", 0.25)
                 .then(|| *sampler.pick("rids", &[16, 32, 64])),
+            ordered: sampler.chance("ordered", 0.25),
         }
     }
 

@@ -789,6 +789,7 @@ impl Options {
             ("snapshot-commands", self.operator.snapshot_commands),
             ("small-windows", self.limits.small_windows),
             ("few-rids", self.clients.few_rids.is_some()),
+            ("ordered", self.clients.ordered),
             ("impatience", self.workload.impatience().is_some()),
             ("late-requests", self.workload.late_requests),
             ("slow-steps", self.processes.slow_steps),

@@ -1,6 +1,7 @@
 //! Client operations and their outcomes.
 
 mod local_reads;
+mod order;
 mod sessions;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use self::local_reads::LocalReader;
+use self::order::WriteOrder;
 use self::sessions::Sessions;
 use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, random_delay};
 use super::service::age::Age;
@@ -73,9 +75,12 @@ struct ClientWork {
     bundles_sent: u64,
     next_submit_at: Instant,
     outstanding: BTreeMap<Ticket, Outstanding>,
+    /// `None` unless its writes are ordered.
+    order: Option<WriteOrder>,
 }
 
 struct Outstanding {
+    is_ordered: bool,
     operation_index: usize,
     cancel_at: Instant,
 }
@@ -115,6 +120,7 @@ impl ClientWork {
             bundles_sent: 0,
             next_submit_at: Instant::ZERO,
             outstanding: BTreeMap::new(),
+            order: (has_session && options.clients.ordered).then(WriteOrder::default),
         }
     }
 
@@ -461,10 +467,15 @@ impl Workload {
         if let Some(what) = self.find_class_mismatch(number, &request) {
             world.report(Violation::UpgradeUnsafe { what });
         }
+        let client = &mut self.clients[number];
+        let is_ordered = client.order.is_some() && class == Class::Write;
+        if is_ordered {
+            world.client_mut(number).set_ordered();
+        }
         let ticket = world.client_mut(number).enqueue(class, request.clone())?;
 
-        let client = &mut self.clients[number];
         let pending = Outstanding {
+            is_ordered,
             operation_index: self.operations.len(),
             cancel_at,
         };
@@ -588,6 +599,17 @@ impl Workload {
             _ => None,
         };
         operation.receipt = receipt(world, number, &completion);
+        if pending.is_ordered
+            && !operation.is_read
+            && let Some(order) = &mut self.clients[number].order
+            && let (Some(receipt), Some(index)) = (&operation.receipt, operation.index)
+            && let Err(what) = order.record(receipt.session, completion.ticket, index)
+        {
+            world.report(Violation::OrderBroken {
+                client: number,
+                what,
+            });
+        }
         operation.end = Some((at, completion.outcome));
     }
 
@@ -608,7 +630,10 @@ impl Workload {
             Outcome::Expired
             | Outcome::Unknown
             | Outcome::NotExecuted(
-                NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_),
+                NotExecuted::NeverSent
+                | NotExecuted::Overloaded
+                | NotExecuted::EarlierWriteFailed
+                | NotExecuted::Key(_),
             ) => false,
         }
     }

@@ -80,7 +80,11 @@ impl<'a> ClientMut<'a> {
         let now = self.cx.now();
         let local = self.local_now();
         let host = self.clients.host_mut(client);
-        let ticket = host.endpoint_mut().submit(local, class, body.clone())?;
+        let ticket = if class == Class::Write && host.own_fate().is_ordered() {
+            host.endpoint_mut().submit_ordered(local, body.clone())?
+        } else {
+            host.endpoint_mut().submit(local, class, body.clone())?
+        };
 
         if self.cx.config.checks {
             let deadline = local + host.endpoint().core().config().timeout;
@@ -92,6 +96,11 @@ impl<'a> ClientMut<'a> {
         }
         self.cx.record(EventKind::Invoked { client, ticket });
         Ok(ticket)
+    }
+
+    /// Makes all writes ordered ones, as a `PipelinedClient`'s are.
+    pub fn set_ordered(&mut self) {
+        self.host_mut().own_fate().set_ordered();
     }
 
     /// Cancels an operation.

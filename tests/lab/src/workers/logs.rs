@@ -161,6 +161,12 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             client: address,
             rid,
             session: if has_session { Some(session) } else { None },
+            // Some predecessors are executed, some are queued, and some never come.
+            after: if has_session && index % 3 == 0 {
+                (index / 3 % 4) as u16
+            } else {
+                0
+            },
             credential: if index % 29 == 0 {
                 Credential::new(0, 0)
             } else {
@@ -179,6 +185,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
         match choice {
             0..3 => {
                 kind = EntryKind::SessionOpen;
+                head.after = 0;
                 head.session = Some(Session {
                     client: 0,
                     seq,

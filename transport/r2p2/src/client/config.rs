@@ -141,7 +141,7 @@ pub struct ClientConfig {
     /// Maximum reply body size in bytes, which overrides `reassembly.message_max`. Larger replies
     /// are dropped and counted, and the outcome is [`Outcome::Unknown`](super::Outcome::Unknown).
     pub reply_max: usize,
-    /// Maximum UDP payload size to send, in bytes (at least 128).
+    /// Maximum UDP payload size to send, in bytes (at least 140).
     pub packet_max: usize,
     /// Idle time after which the next operation waits for a keep-alive, to find out whether the
     /// session still exists. A listening client sends one after half of this time. Must be well
@@ -286,7 +286,7 @@ const RETRANSMIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const RID_COUNT_MIN: usize = 16;
 const HELD_CEILING: usize = 1 << 24;
 const ADMIN_CEILING: usize = 1 << 10;
-const PACKET_FLOOR: usize = 136;
+const PACKET_FLOOR: usize = 140;
 const UDP_PAYLOAD_CEILING: usize = 65_507;
 const _: () = assert!(RID_COUNT_MAX / 2 + ADMIN_CEILING + 2 < SLOTS_MAX);
 const _: () = assert!(Extensions::HEADER_LEN_MAX < PACKET_FLOOR);

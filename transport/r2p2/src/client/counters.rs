@@ -90,6 +90,10 @@ crate::counters! {
     drops,
     /// DROPs for operations that were not in flight or already backing off.
     drops_ignored,
+    /// Requests that were dropped because they had overtaken an ordered write.
+    writes_early,
+    /// Ordered writes that the client has given up on, not counting cancellations.
+    ordered_writes_failed,
     /// NOT LEADER replies that caused a retransmission to the group.
     not_leader,
     /// NOT LEADER replies to requests already sent to the group or scheduled for a retry.

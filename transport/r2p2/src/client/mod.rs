@@ -41,7 +41,7 @@ use congestion::Length;
 use context::{Context, Datagram};
 use held::Held;
 use receiver::Receiver;
-use request::{Operation, Request, Role};
+use request::{Operation, Order, Request, Role};
 use sender::{OperationRef, Sender};
 use session::{Current, Sessions, UpdateKind};
 
@@ -63,8 +63,8 @@ use session::{Current, Sessions, UpdateKind};
 /// operation keeps its seq and rid across retransmissions, so the servers execute it at most once
 /// (docs/internals/protocol/sessions.md).
 ///
-/// Operations in flight may execute in any order. To order two of them, wait for the first to
-/// complete before submitting the second. Abandoning an operation advances the first unacknowledged
+/// Operations in flight may execute in any order, except for [ordered](Self::submit_ordered)
+/// writes. Abandoning an operation advances the first unacknowledged
 /// seq, so the next packet tells the servers to ignore late copies. Once sent, an operation never
 /// moves to another session. A DROP is a temporary rejection: the client backs off and retransmits.
 ///
@@ -157,6 +157,37 @@ impl Client {
         class: Class,
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
+        self.accept(now, class, Order::Any, body)
+    }
+
+    /// Submits a write that executes after all earlier ones from this method, or not at all
+    /// (docs/internals/protocol/order.md).
+    ///
+    /// If one of them ends without a reply and wasn't [cancelled](Self::cancel), all later ones that
+    /// are outstanding fail with it. [`ClientCounters::ordered_writes_failed`] then changes.
+    ///
+    /// # Errors
+    ///
+    /// As for [`submit`](Self::submit), or [`SubmitError::Overloaded`].
+    pub fn submit_ordered(&mut self, now: Instant, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.fail_later_writes(now);
+        // Shedding a held write would fail all that follow it, so stop accepting them before that.
+        let is_late = |oldest: &Operation| now.since(oldest.submitted) > self.cx.config.timeout / 4;
+        if self.held.is_held_back() && self.held.oldest_ordered().is_some_and(is_late) {
+            self.cx.counters.refused_full += 1;
+            return Err(SubmitError::Overloaded);
+        }
+        self.accept(now, Class::Write, Order::Chained, body)
+    }
+
+    #[inline(always)]
+    fn accept(
+        &mut self,
+        now: Instant,
+        class: Class,
+        order: Order,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
         // Completions count too, or a caller that never polls them would make that queue grow
         // without bound.
@@ -173,15 +204,18 @@ impl Client {
         let mut is_admitted = false;
         // If operations are already held, `send_held` decides whose turn it is.
         if self.held.len() == 0 && self.prepare_to_send(now) {
-            is_admitted = self
-                .sender
-                .admits(now, class, length, body.len(), &self.cx.config);
+            is_admitted = (order == Order::Any
+                || Sender::may_send_ordered(&self.sessions, &self.cx))
+                && (self.sender).admits(now, class, length, body.len(), &self.cx.config);
             self.held.set_held_back(!is_admitted);
         }
 
         self.cx.counters.submitted += 1;
         let deadline = now + self.cx.config.timeout;
-        let operation = self.cx.new_operation(body, now, deadline);
+        let operation = Operation {
+            order,
+            ..self.cx.new_operation(body, now, deadline)
+        };
         let ticket = operation.ticket;
         if is_admitted {
             self.sender.record_hold_time(now, now, &self.cx.config);
@@ -242,7 +276,8 @@ impl Client {
     ///
     /// Its outcome is `NotExecuted(NeverSent)` if it was still held, and `Unknown` otherwise.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
-        if self.fail_held(ticket, NotExecuted::NeverSent) {
+        let never_sent = Outcome::NotExecuted(NotExecuted::NeverSent);
+        if self.complete_held(ticket, never_sent).is_some() {
             return true;
         }
 
@@ -257,6 +292,7 @@ impl Client {
             return false;
         }
 
+        self.sender.mark_cancelled(OperationRef { id, position });
         self.sender
             .abandon_operation(now, id, position, &mut self.sessions, &mut self.cx);
         true
@@ -375,6 +411,8 @@ impl Client {
     /// needs its own address, and a `seed` that no other client has. Returns the last ticket that
     /// the original issued.
     pub fn detach(&mut self, seed: u64) -> Ticket {
+        // The original hasn't given up on its ordered writes.
+        let failures = self.cx.counters.ordered_writes_failed;
         self.sender.complete_all(
             |_| true,
             &Outcome::Unknown,
@@ -386,6 +424,7 @@ impl Client {
             self.complete_held(ticket, Outcome::Unknown);
         }
 
+        self.cx.counters.ordered_writes_failed = failures;
         self.cx.detach(seed);
         self.held = Held::default();
         self.sender = Sender::new(seed, &mut self.cx);
@@ -544,6 +583,7 @@ impl Client {
     /// Returns the next action for the caller; see the [contract](Self#contract).
     #[inline(always)]
     pub fn poll_output(&mut self, now: Instant) -> ClientOutput {
+        self.fail_later_writes(now);
         if self.cx.output.ready_packets() == 0 && self.held.len() > 0 {
             self.send_held(now);
         }
@@ -811,7 +851,7 @@ impl Client {
         while self.held.len() > 0 && self.prepare_to_send(now) {
             let next = self
                 .held
-                .choose_next(now, &mut self.sender, &self.cx.config);
+                .choose_next(now, &mut self.sender, &self.sessions, &self.cx);
             let Some((class, operation)) = next.and_then(|ticket| self.held.remove(ticket)) else {
                 self.held.set_held_back(true);
                 return;
@@ -839,7 +879,7 @@ impl Client {
     fn shed_held_before(&mut self, cutoff: Instant) {
         while let Some(&Operation {
             ticket, submitted, ..
-        }) = self.held.oldest()
+        }) = self.held.oldest_unordered()
             && submitted < cutoff
         {
             self.fail_held(ticket, NotExecuted::Overloaded);
@@ -858,15 +898,38 @@ impl Client {
         }
     }
 
-    /// Fails `ticket` as not executed if it is held, and returns whether it was.
-    fn fail_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
-        self.complete_held(ticket, Outcome::NotExecuted(reason))
+    /// Gives up on `ticket`, if it is held.
+    fn fail_held(&mut self, ticket: Ticket, reason: NotExecuted) {
+        if self.complete_held(ticket, Outcome::NotExecuted(reason)) == Some(Order::Chained) {
+            self.cx.chain.on_given_up(ticket, &mut self.cx.counters);
+        }
     }
 
-    fn complete_held(&mut self, ticket: Ticket, outcome: Outcome) -> bool {
-        let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else {
-            return false;
-        };
+    /// Fails the ordered writes that follow one on which the client has given up.
+    #[inline(always)]
+    fn fail_later_writes(&mut self, now: Instant) {
+        if let Some(failed) = self.cx.chain.failed {
+            self.fail_writes_after(now, failed);
+        }
+    }
+
+    #[cold]
+    fn fail_writes_after(&mut self, now: Instant, failed: Ticket) {
+        self.sender
+            .abandon_later_writes(now, &mut self.sessions, &mut self.cx);
+        while let Some(&Operation { ticket, .. }) = self.held.newest_ordered()
+            && ticket > failed
+        {
+            let outcome = Outcome::NotExecuted(NotExecuted::EarlierWriteFailed);
+            self.complete_held(ticket, outcome);
+        }
+        self.cx.chain.failed = None;
+    }
+
+    /// Returns `None` if `ticket` isn't held.
+    fn complete_held(&mut self, ticket: Ticket, outcome: Outcome) -> Option<Order> {
+        let (_, operation) = self.held.remove(ticket)?;
+        let submitted = operation.submitted;
 
         // Stop opening a session if no operation is left to use it.
         if let Some(opening) = self.sessions.table.opening()
@@ -889,7 +952,7 @@ impl Client {
             submitted,
         };
         self.cx.output.complete(completion, &mut self.cx.counters);
-        true
+        Some(operation.order)
     }
 
     /// Opens a session if there is none, or renews one that has been idle for too long.

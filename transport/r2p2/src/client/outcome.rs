@@ -78,6 +78,17 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Whether a sent operation has ended without the servers' decision.
+    pub(super) const fn is_unanswered(&self) -> bool {
+        matches!(
+            self,
+            Self::Unknown
+                | Self::Expired
+                | Self::ClusterReplaced
+                | Self::NotExecuted(NotExecuted::Dropped)
+        )
+    }
+
     /// Returns `None` for NOT LEADER, which leaves the operation pending.
     #[inline]
     pub(super) fn from_reply(
@@ -118,6 +129,8 @@ pub enum NotExecuted {
     /// [overloaded](super::Client#overload). Or it's a read that waited for half of its timeout on
     /// a server, which then withdrew it.
     Overloaded,
+    /// The ordered write was not sent, because the client has given up on an earlier one.
+    EarlierWriteFailed,
     /// The operation was not sent because the servers rejected the client's key.
     Key(KeyRefusal),
     /// The servers rejected the operation for the given reason, such as an unknown request type.
@@ -184,6 +197,9 @@ pub enum SubmitError {
         /// `held_max` for operations, or `admin_max` for admin requests.
         limit: usize,
     },
+    /// Ordered writes are waiting for too long.
+    #[error("the servers are overloaded; take completions before submitting more writes")]
+    Overloaded,
     /// The body exceeds `request_max`.
     #[error("the request is {len} bytes long, the limit is {limit}")]
     TooLarge {

@@ -281,6 +281,13 @@ impl Receiver {
             return;
         }
 
+        let terms = response.extensions.session.map_or(0, |it| it.first_unacked);
+        if terms & wire::Session::KEEPS_ORDER != 0
+            && let Some(session) = sessions.table.get_mut(client)
+        {
+            session.set_keeps_order();
+        }
+
         tracing::debug!(client, attempts = request.attempts(), "session opened");
         cx.counters.sessions_opened += 1;
         self.has_opened_session = true;

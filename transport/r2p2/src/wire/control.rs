@@ -85,6 +85,16 @@ pub fn write_drop_for(rid: u16, request: &Extensions) -> Bytes {
     )
 }
 
+/// Builds the DROP for an ordered write that has arrived before the one that it must follow.
+pub fn write_early_drop(rid: u16, request: &Extensions) -> Bytes {
+    let extensions = Extensions {
+        session: request.session,
+        after: Some(0),
+        ..request.echo()
+    };
+    write_control(MessageType::Drop, Policy::Fixed, rid, extensions, b"DROP")
+}
+
 /// Builds a single-item FEEDBACK packet, in the C implementation's format if the client is IPv4.
 pub fn write_feedback(feedback: &Feedback) -> Bytes {
     let mut payload = [0; Feedback::LEN];

@@ -39,6 +39,9 @@ pub struct Extensions {
     pub cluster: Option<u64>,
     /// Number of items, if the body is a [bundle](super::Items).
     pub bundle: Option<u8>,
+    /// In an ordered write, how far its seq is above that of the write that it must follow, or 0 if
+    /// that one has been acknowledged. In a DROP, it says that the write has arrived too early.
+    pub after: Option<u16>,
     /// The key that the client authenticated with. Always encoded last.
     ///
     /// Only trustworthy if set by the process that opens sealed packets. Without encryption, anyone
@@ -63,6 +66,10 @@ pub struct Session {
 impl Session {
     /// Maximum number of a session update, such as a keep-alive.
     pub const UPDATE_NUMBER_MAX: u32 = u32::MAX >> 1;
+
+    /// Set in `first_unacked` of the reply that opens a session, if all servers obey
+    /// [`Extensions::after`].
+    pub const KEEPS_ORDER: u64 = 1 << 62;
 }
 
 /// Options for a new session, sent in the otherwise unused [`Session::first_unacked`].
@@ -146,6 +153,7 @@ const EPOCH: u8 = 9;
 const CLUSTER: u8 = 12;
 const TIMING: u8 = 13;
 const BUNDLE: u8 = 14;
+const AFTER: u8 = 15;
 /// Type of the *key* extension.
 pub const KEY: u8 = 8;
 const PADDING: u8 = 0;
@@ -161,6 +169,7 @@ const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
 const TIMING_LEN: usize = 5;
 const BUNDLE_LEN: usize = 1;
+const AFTER_LEN: usize = 2;
 /// Length of the *key* extension's value in an unsealed packet.
 pub const KEY_LEN: usize = 10;
 /// Length of the *key* extension's value in a sealed packet. The first [`KEY_LEN`] bytes are
@@ -200,7 +209,7 @@ impl Extensions {
 
     /// Length of a header with every extension.
     pub const HEADER_LEN_MAX: usize = HEADER_LEN
-        + 12 * PREFIX_LEN
+        + 13 * PREFIX_LEN
         + SESSION_LEN
         + TIMING_LEN
         + ENTRY_INDEX_LEN
@@ -210,6 +219,7 @@ impl Extensions {
         + EPOCH_LEN
         + CLUSTER_LEN
         + BUNDLE_LEN
+        + AFTER_LEN
         + KEY_LEN;
 
     /// Returns the length of a header with these extensions.
@@ -232,6 +242,7 @@ impl Extensions {
             + len(self.epoch.is_some(), EPOCH_LEN)
             + len(self.cluster.is_some(), CLUSTER_LEN)
             + len(self.bundle.is_some(), BUNDLE_LEN)
+            + len(self.after.is_some(), AFTER_LEN)
             + len(self.key.is_some(), KEY_LEN)
     }
 
@@ -249,6 +260,7 @@ impl Extensions {
             epoch: None,
             cluster: self.cluster,
             bundle: None,
+            after: None,
             key: self.key,
         }
     }
@@ -257,7 +269,7 @@ impl Extensions {
     ///
     /// It expects [`emit`](Self::emit)'s order, except that *forwarded* comes first because
     /// gateways prepend it. Returns `None` for anything else.
-    #[inline]
+    #[inline(always)]
     pub(super) fn parse_common(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;
         let usual = Self {
@@ -272,6 +284,7 @@ impl Extensions {
             epoch: take_extension(&mut rest, EPOCH).map(u64::from_be_bytes),
             cluster: take_extension(&mut rest, CLUSTER).map(u64::from_be_bytes),
             bundle: take_extension(&mut rest, BUNDLE).map(u8::from_be_bytes),
+            after: take_extension(&mut rest, AFTER).map(u16::from_be_bytes),
             key: take_extension(&mut rest, KEY).and_then(decode_key),
             ..Self::default()
         };
@@ -287,7 +300,7 @@ impl Extensions {
             let RawExtension { kind, value } = extension?;
             // Kinds 10 and 11 only occur in FEEDBACK, which has its own parsers. Unknown kinds are
             // skipped so that a later release can add some.
-            let is_known = matches!(kind, 0..=EPOCH | CLUSTER..=BUNDLE);
+            let is_known = matches!(kind, 0..=EPOCH | CLUSTER..=AFTER);
             if !is_known {
                 continue;
             }
@@ -326,6 +339,7 @@ impl Extensions {
             EPOCH => self.epoch = Some(u64::from_be_bytes(to_array(value, bad_len)?)),
             CLUSTER => self.cluster = Some(u64::from_be_bytes(to_array(value, bad_len)?)),
             BUNDLE => self.bundle = Some(u8::from_be_bytes(to_array(value, bad_len)?)),
+            AFTER => self.after = Some(u16::from_be_bytes(to_array(value, bad_len)?)),
             KEY => {
                 let (key, rest) = value.split_first_chunk().ok_or(bad_len)?;
                 if !rest.is_empty() && value.len() != SEALED_KEY_LEN {
@@ -387,6 +401,9 @@ impl Extensions {
         }
         if let Some(count) = self.bundle {
             put_extension(&mut rest, BUNDLE, BUNDLE_LEN)[0] = count;
+        }
+        if let Some(distance) = self.after {
+            put_extension(&mut rest, AFTER, AFTER_LEN).copy_from_slice(&distance.to_be_bytes());
         }
         if let Some(ClientKey {
             number,
@@ -591,6 +608,9 @@ impl fmt::Display for Extensions {
         }
         if let Some(count) = self.bundle {
             write!(f, ", bundle of {count}")?;
+        }
+        if let Some(distance) = self.after {
+            write!(f, ", after -{distance}")?;
         }
         if let Some(ClientKey { number, .. }) = self.key {
             write!(f, ", key {number}")?;

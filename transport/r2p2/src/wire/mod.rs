@@ -24,7 +24,10 @@ pub(crate) mod tests;
 pub use crate::digest::{Digest, DigestKey, digest};
 pub use answered::{Answered, write_answered};
 pub use bundle::{BUNDLE_MAX, BundleWriter, ITEM_LEN, Item, Items};
-pub use control::{Feedback, write_ack, write_ack_for, write_drop, write_drop_for, write_feedback};
+pub use control::{
+    Feedback, write_ack, write_ack_for, write_drop, write_drop_for, write_early_drop,
+    write_feedback,
+};
 pub use error::{ParseError, ParseErrors};
 pub(crate) use extension::SEAL_GROWTH;
 pub use extension::{

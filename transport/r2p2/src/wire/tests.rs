@@ -36,13 +36,14 @@ const FIRST_HEADER: Header = Header {
         epoch: None,
         cluster: None,
         bundle: None,
+        after: None,
         key: None,
     },
 };
 
 /// A header with every extension, as bytes and as value. No real packet has all of them.
-const FULL: [u8; 132] = [
-    0xcc, 132, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
+const FULL: [u8; 136] = [
+    0xcc, 136, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
     0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23,
     24, // session
     0x0d, 5, 0, 0, 1, 2, 9, // timing
@@ -56,6 +57,7 @@ const FULL: [u8; 132] = [
     0x09, 8, 0, 0, 0, 0, 0, 4, 5, 6, // epoch
     0x0c, 8, 0, 0, 0, 0, 0, 0, 7, 8, // cluster
     0x0e, 1, 9, // bundle
+    0x0f, 2, 1, 3, // after
     0x08, 10, 0, 0, 0, 0, 0, 0, 1, 0, 3, 2, // key
 ];
 const FULL_HEADER: Header = Header {
@@ -87,6 +89,7 @@ const FULL_HEADER: Header = Header {
         epoch: Some(0x04_0506),
         cluster: Some(0x0708),
         bundle: Some(9),
+        after: Some(259),
         key: Some(ClientKey {
             number: 256,
             rights: 3,
@@ -296,7 +299,7 @@ fn padding_and_unknown_extensions_are_skipped() {
         ..Extensions::default()
     };
     assert_eq!(parse_extensions(&[0, 0, 7, 0, 0]), Ok(admin));
-    assert_eq!(parse_extensions(&[15, 2, 7, 0, 7, 0]), Ok(admin));
+    assert_eq!(parse_extensions(&[16, 2, 7, 0, 7, 0]), Ok(admin));
     assert_eq!(
         parse_extensions(&[255, 0, 255, 1, 7, 7, 0]),
         Ok(admin),
@@ -392,7 +395,7 @@ fn packets_print_as_one_line() {
         "R2P2 RESPONSE fixed rid 65534, session 72623859790382856 seq 651345242494996240 unacked \
          1230066625199609624, timing 258 µs queue 16 µs, index 66051, SERVICE ERROR, digest \
          000102030405060708090a0b0c0d0e0f, no handshake, forwarded for 10.0.0.1:8080 hop 2, \
-         admin, epoch 263430, cluster 0000000000000708, bundle of 9, key 256, length 0"
+         admin, epoch 263430, cluster 0000000000000708, bundle of 9, after -259, key 256, length 0"
     );
     assert_eq!(
         line(&plain(0x71, 0x00, 5)),
@@ -525,7 +528,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
         ReplyStatus::Refused,
     ]));
     let forwarded = prop::option::of(any::<(u32, u16, u8)>());
-    let flags = any::<(bool, bool, Option<(u32, u8)>, Option<u8>)>();
+    let flags = any::<(bool, bool, Option<(u32, u8)>, Option<u8>, Option<u16>)>();
     let key = prop::option::of((1..=u64::MAX, any::<u8>(), any::<u8>()));
     let numbers = (any::<(Option<u64>, Option<u64>, Option<u64>)>(), key);
     (
@@ -543,7 +546,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                 status,
                 digest,
                 forwarded,
-                (no_handshake, admin, timing, bundle),
+                (no_handshake, admin, timing, bundle, after),
             )| {
                 Extensions {
                     session: session.map(|[client, seq, first_unacked]| Session {
@@ -567,6 +570,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                     epoch,
                     cluster,
                     bundle,
+                    after,
                     key: key.map(|(number, rights, epoch)| ClientKey {
                         number,
                         rights,

@@ -30,7 +30,7 @@ use super::reply_writer::ReplyWriter;
 use super::slow_reads::SlowReads;
 use super::{ApplierCounters, Committed, LocalQuery, RunningReads, SlowRead, Transmit, Work};
 use crate::id::{LogIndex, NodeId};
-use crate::log::entry::{Bundling, EntryKind, RequestHead};
+use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::tick_entry::TickEntry;
 use crate::panics::catch;
 use crate::service::table::Meter;
@@ -344,7 +344,10 @@ impl Scheduler {
                 .session
                 .is_none_or(|session| self.is_unfenced(session))
         });
+        let mut is_in_order = true;
         if let Work::Apply(committed) = &work {
+            let entry = &committed.entry;
+            is_in_order = sessions.is_in_order(entry) || self.holds_predecessor(sessions, entry);
             self.track_entry(sessions, committed);
         }
 
@@ -361,8 +364,28 @@ impl Scheduler {
             number: self.last_number,
             claim,
             cost,
+            is_in_order,
         });
         self.first_ticket + self.window.len() as u64 - 1
+    }
+
+    /// Whether the write that `successor` must follow will have been executed when it retires.
+    /// Otherwise each ordered write would wait for the one before, whatever its partitions.
+    fn holds_predecessor(&self, sessions: &SessionTable, successor: &Entry) -> bool {
+        let name = |head: &RequestHead, seq| (head.key, head.session.map(|it| it.client), seq);
+        let wanted = name(&successor.request, successor.predecessor());
+        self.window.iter().rev().any(|slot| {
+            let Work::Apply(Committed { entry, .. }) = &slot.work else {
+                return false;
+            };
+            let request = &entry.request;
+            name(request, request.session.map(|session| session.seq)) == wanted
+                && slot.is_in_order
+                && entry.kind == EntryKind::Request
+                && !entry.read_only
+                // A write above the session's window won't be recorded.
+                && (request.session).is_some_and(|it| sessions.would_admit(it, request.key))
+        })
     }
 
     /// Records how a scheduled entry may affect the sessions of later requests.
@@ -670,9 +693,9 @@ impl Scheduler {
         match &slot.work {
             Work::Apply(committed) => {
                 let request = &committed.entry.request;
-                request
-                    .session
-                    .is_none_or(|session| applier.sessions().would_admit(session, request.key))
+                let sessions = applier.sessions();
+                (slot.is_in_order || sessions.is_in_order(&committed.entry))
+                    && (request.session).is_none_or(|it| sessions.would_admit(it, request.key))
             }
             Work::Query(read) => applier.sessions().may_read_directly(&read.request),
             Work::LocalRead {

@@ -20,6 +20,8 @@ pub(super) struct Slot {
     pub(super) number: u64,
     pub(super) claim: Claim,
     pub(super) cost: Duration,
+    /// Whether the entry is certain not to be [early](crate::session::Admission::Early).
+    pub(super) is_in_order: bool,
 }
 
 impl Slot {

@@ -75,6 +75,30 @@ fn without_overlap_a_long_write_is_executed_in_its_turn() {
     assert!(node.applier.applied() == 2 && node.jobs.is_empty());
 }
 
+#[test]
+fn an_ordered_write_starts_beside_its_predecessor() {
+    let mut node = Driven::new();
+    node.offer_entry(node.group.open_entry(1, 7));
+    node.offer_ordered((1, 1, 0), "set ab");
+    node.offer_ordered((2, 1, 1), "set abc");
+    assert_eq!(node.jobs.len(), 2);
+}
+
+/// The first write is above the window when it retires, but its successor no longer is.
+#[test]
+fn a_predecessor_that_is_not_recorded_lets_no_write_start() {
+    let mut node = Driven::new();
+    node.offer_entry(node.group.open_entry(1, 7));
+    node.offer("set ab");
+    node.offer_ordered((9000, 1, 0), "append c");
+    node.offer_ordered((8999, 8999, 0), "append d");
+    node.offer_ordered((9001, 8999, 1), "set xy");
+    while !node.jobs.is_empty() {
+        node.finish(0);
+    }
+    assert_eq!(node.applier.counters().entries_ignored_early, 1);
+}
+
 /// An applier whose jobs finish only when the test says so.
 struct Driven {
     applier: Applier,
@@ -106,7 +130,17 @@ impl Driven {
 
     /// Returns `false` if the scheduler can't accept the request yet.
     fn offer(&mut self, body: &str) -> bool {
-        let (entry, body) = self.group.request(1, None, body);
+        self.offer_entry(self.group.request(1, None, body))
+    }
+
+    /// Offers a write in session 1.
+    fn offer_ordered(&mut self, (seq, first_unacked, after): (u64, u64, u16), body: &str) {
+        let (mut entry, body) = self.group.request(1, Some((1, seq, first_unacked)), body);
+        entry.request.after = after;
+        assert!(self.offer_entry((entry, body)));
+    }
+
+    fn offer_entry(&mut self, (entry, body): (Entry, Bytes)) -> bool {
         let work = Work::Apply(Committed {
             index: self.group.index + 1,
             entry,

@@ -6,6 +6,7 @@ mod handshakes;
 mod keys;
 mod large_messages;
 mod leases;
+mod order;
 mod proxies;
 mod reads;
 mod retransmissions;

@@ -1,3 +1,4 @@
+mod chain;
 mod nonces;
 mod output;
 
@@ -13,6 +14,7 @@ use crate::reassembly::Reassembler;
 use crate::wire::{Extensions, Header};
 use crate::{Address, DigestKey, Instant};
 
+use chain::Chain;
 use nonces::Nonces;
 use output::Output;
 
@@ -30,6 +32,7 @@ pub(crate) struct Context {
     pub(crate) config: ClientConfig,
     pub(crate) cluster: u64,
     last_ticket: u64,
+    pub(crate) chain: Chain,
     pub(crate) nonces: Nonces,
     pub(crate) rng: SmallRng,
     pub(crate) reassembler: Reassembler,
@@ -42,6 +45,7 @@ impl Context {
         Self {
             cluster: 0,
             last_ticket: 0,
+            chain: Chain::default(),
             nonces: Nonces::new(config.nonce_seed.unwrap_or(seed), config.updates_after),
             rng: SmallRng::seed_from_u64(seed),
             reassembler: Reassembler::new(config.reassembly, DigestKey::default()),

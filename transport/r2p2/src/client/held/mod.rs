@@ -9,8 +9,9 @@ use super::config::ClientConfig;
 use super::congestion::{Congestion, Length};
 use super::context::Context;
 use super::outcome::{Class, NotExecuted, Ticket};
-use super::request::Operation;
+use super::request::{Operation, Order};
 use super::sender::Sender;
+use super::session::Sessions;
 use crate::Instant;
 use crate::congestion::{PAUSE_MAX, Turns};
 
@@ -18,33 +19,50 @@ use crate::congestion::{PAUSE_MAX, Turns};
 /// than an outage.
 const OVERLOAD_GRACE_PERIOD: Duration = PAUSE_MAX.saturating_mul(2);
 
+/// The queue of ordered writes, which is always served from the front.
+const ORDERED: usize = 2;
+
 /// Operations that were accepted but not yet sent.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    /// Indexed by [`Length`].
-    queues: [Queue; 2],
+    /// Indexed by [`Length`], or by [`ORDERED`].
+    queues: [Queue; 3],
     turns: Turns,
+    is_turn_of_ordered: bool,
     is_held_back: bool,
     overload: OverloadDetector,
 }
 
 impl Held {
     pub(crate) const fn len(&self) -> usize {
-        self.queues[0].len() + self.queues[1].len()
+        self.queues[0].len() + self.queues[1].len() + self.queues[ORDERED].len()
     }
 
     pub(crate) fn push(&mut self, length: Length, class: Class, operation: Operation) {
         if self.len() == 0 {
             self.overload.on_first_held(operation.submitted);
         }
-        self.queues[length as usize].push(class, operation);
+        let queue = match operation.order {
+            Order::Any => length as usize,
+            Order::Chained | Order::Cancelled => ORDERED,
+        };
+        self.queues[queue].push(class, operation);
     }
 
     pub(crate) fn oldest(&self) -> Option<&Operation> {
-        self.queues
-            .iter()
-            .filter_map(|queue| Some(queue.oldest()?.1))
-            .min_by_key(|operation| operation.ticket)
+        oldest_in(&self.queues)
+    }
+
+    pub(crate) fn oldest_unordered(&self) -> Option<&Operation> {
+        oldest_in(&self.queues[..ORDERED])
+    }
+
+    pub(crate) fn oldest_ordered(&self) -> Option<&Operation> {
+        Some(self.queues[ORDERED].oldest()?.1)
+    }
+
+    pub(crate) fn newest_ordered(&self) -> Option<&Operation> {
+        Some(self.queues[ORDERED].newest()?.1)
     }
 
     pub(crate) const fn overload(&self) -> &OverloadDetector {
@@ -66,9 +84,35 @@ impl Held {
         }
     }
 
-    /// Picks the next operation that the windows admit. Short ones may overtake long ones.
+    /// Picks the next operation that the windows admit.
     #[inline]
     pub(crate) fn choose_next(
+        &mut self,
+        now: Instant,
+        sender: &mut Sender,
+        sessions: &Sessions,
+        cx: &Context,
+    ) -> Option<Ticket> {
+        let ordered = self.oldest_ordered().and_then(|write| {
+            let len = write.body.len();
+            let length = Length::of(len, &cx.config);
+            let is_admitted = Sender::may_send_ordered(sessions, cx)
+                && sender.admits(now, Class::Write, length, len, &cx.config);
+            is_admitted.then_some(write.ticket)
+        });
+        // Under overload, the oldest of the others stays until it is shed, so take turns instead.
+        let is_oldest = || ordered == self.oldest().map(|oldest| oldest.ticket);
+        if ordered.is_some() && (is_oldest() || self.is_turn_of_ordered) {
+            self.is_turn_of_ordered = false;
+            return ordered;
+        }
+        self.is_turn_of_ordered = ordered.is_some() && self.overload.is_overloaded();
+        self.choose_unordered(now, sender, &cx.config).or(ordered)
+    }
+
+    /// Short operations may overtake long ones.
+    #[inline]
+    fn choose_unordered(
         &mut self,
         now: Instant,
         sender: &mut Sender,
@@ -121,7 +165,7 @@ impl Held {
 
         let pause_end_for = |length| {
             let at = congestion.resume_at(length);
-            if now < at && self.next_of(length).is_some() {
+            if now < at && (self.next_of(length).is_some() || self.oldest_ordered().is_some()) {
                 Some(at)
             } else {
                 None
@@ -181,13 +225,18 @@ impl Held {
     }
 
     pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
-        let [short, long] = &mut self.queues;
-        short.remove(ticket).or_else(|| long.remove(ticket))
+        let mut queues = self.queues.iter_mut();
+        queues.find_map(|queue| queue.remove(ticket))
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
         self.queues.iter().try_for_each(Queue::check)
     }
+}
+
+fn oldest_in(queues: &[Queue]) -> Option<&Operation> {
+    let oldest = queues.iter().filter_map(|queue| Some(queue.oldest()?.1));
+    oldest.min_by_key(|operation| operation.ticket)
 }
 
 /// Returns whether operations are being held because of overload rather than an outage.

@@ -25,11 +25,27 @@ pub(crate) use retries::Retries;
 pub(crate) use upload::{AckReport, NextStep, Part, Upload};
 pub(crate) use watch::Watch;
 
+/// Early retransmissions of a request between two timeouts. Each restarts its timer, so without a
+/// limit, a request that the servers ignore would never time out.
+const HURRIES_MAX: u8 = 2;
+
+/// How an operation relates to the client's ordered writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Order {
+    Any,
+    Chained,
+    /// It's in the chain, but the later writes may continue without it.
+    Cancelled,
+}
+
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) ticket: Ticket,
     /// 0 without a session.
     pub(crate) seq: u64,
+    pub(crate) order: Order,
+    /// The seq of the write that this one must follow, or 0.
+    pub(crate) after: u64,
     /// How many operations left the client before this one, or 0 while it is held. Tickets can't
     /// tell, because held operations overtake each other.
     pub(crate) send_order: u64,
@@ -48,6 +64,8 @@ impl Operation {
         Self {
             ticket,
             seq: 0,
+            order: Order::Any,
+            after: 0,
             send_order: 0,
             submitted,
             deadline,
@@ -195,6 +213,11 @@ struct Transmissions {
     was_direct: bool,
     is_backing_off: bool,
     is_released: bool,
+    /// Whether the latest copy has arrived before the write that it must follow.
+    is_parked: bool,
+    /// Whether the copy before the latest was parked, and so can't get another answer.
+    was_parked: bool,
+    hurries: u8,
 }
 
 impl Request {
@@ -234,6 +257,9 @@ impl Request {
                 was_direct: false,
                 is_backing_off: false,
                 is_released: false,
+                is_parked: false,
+                was_parked: false,
+                hurries: 0,
             },
         }
     }
@@ -259,7 +285,10 @@ impl Request {
     }
 
     #[inline]
-    pub(crate) fn can_append(&self, role: Role) -> bool {
+    pub(crate) fn can_append(&self, role: Role, operation: &Operation) -> bool {
+        if self.is_ordered() != (operation.order != Order::Any) {
+            return false;
+        }
         let Role::Session {
             client: own_client,
             seq: first_seq,
@@ -272,6 +301,57 @@ impl Request {
         };
         // An item stores its seq as a 16-bit offset from the first.
         client == own_client && seq - first_seq <= u16::MAX.into()
+    }
+
+    #[inline]
+    pub(crate) fn is_ordered(&self) -> bool {
+        (self.operations.front()).is_some_and(|first| first.order != Order::Any)
+    }
+
+    /// Returns the position of the first ordered write whose predecessor isn't next to it.
+    pub(crate) fn first_gap(&self) -> Option<usize> {
+        (1..self.operations.len())
+            .find(|&position| self.operations[position].after != self.operations[position - 1].seq)
+    }
+
+    pub(crate) fn mark_cancelled(&mut self, position: usize) {
+        let operation = &mut self.operations[position];
+        if operation.order == Order::Chained {
+            operation.order = Order::Cancelled;
+        }
+    }
+
+    pub(crate) const fn is_parked(&self) -> bool {
+        self.transmissions.is_parked
+    }
+
+    pub(crate) const fn park(&mut self) {
+        self.transmissions.is_parked = true;
+    }
+
+    /// Whether the request may be retransmitted before its timeout. Long ones have their own repair.
+    pub(crate) const fn may_hurry(&self) -> bool {
+        let sent = &self.transmissions;
+        let is_in_transit = (self.upload.is_some() && !sent.is_parked) || self.is_downloading();
+        sent.hurries < HURRIES_MAX && !sent.is_backing_off && !is_in_transit
+    }
+
+    pub(crate) const fn hurry(&mut self) {
+        self.transmissions.hurries = self.transmissions.hurries.saturating_add(1);
+    }
+
+    /// The value of the *after* extension. A request that has it keeps it, because a shorter header
+    /// would move the boundaries between its packets.
+    #[inline]
+    pub(crate) fn distance_to_predecessor(&self, session: Option<wire::Session>) -> Option<u16> {
+        let after = self.operations.front()?.after;
+        let session = session.filter(|_| after != 0)?;
+        // The seq window bounds the distance.
+        Some(if after < session.first_unacked {
+            0
+        } else {
+            (session.seq - after) as u16
+        })
     }
 
     #[inline]
@@ -526,6 +606,10 @@ impl Request {
     /// Selective retransmissions don't invalidate the sample. Otherwise, if every long request lost
     /// a packet, there would be no samples and the timeout would keep doubling.
     pub(crate) fn rtt_sample(&self, now: Instant) -> Option<Duration> {
+        // No new write is sent during a repair, so nothing else would undo the backoff.
+        if self.transmissions.was_parked {
+            return Some(now.since(self.transmissions.last_sent));
+        }
         let is_unambiguous = self.transmissions.attempts == 1
             || (self.upload.is_some() && self.transmissions.timeouts == 0);
         // The leader collects updates before it orders them, and admin requests go to any node, so
@@ -587,6 +671,7 @@ impl Request {
                 entry_index,
                 admin,
                 cluster,
+                after: self.distance_to_predecessor(session),
                 ..Extensions::default()
             },
         };
@@ -719,6 +804,7 @@ impl Request {
         self.transmissions.was_direct |= matches!(path, Path::Reader(_) | Path::AnyReader);
         self.transmissions.is_backing_off = false;
         self.transmissions.is_released = false;
+        self.transmissions.was_parked = std::mem::replace(&mut self.transmissions.is_parked, false);
         self.transmissions.attempts = self.transmissions.attempts.saturating_add(1);
     }
 
@@ -728,6 +814,7 @@ impl Request {
         }
         self.transmissions.retransmit_timeout = rtt.doubled(self.transmissions.retransmit_timeout);
         self.transmissions.timeouts = self.transmissions.timeouts.saturating_add(1);
+        self.transmissions.hurries = 0;
         // The presumed leader may be dead, and only the group reaches its successor.
         self.transmissions.needs_group = true;
     }

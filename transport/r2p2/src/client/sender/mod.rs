@@ -1,5 +1,6 @@
 mod bundles;
 mod downloads;
+mod order;
 mod repair;
 mod requests;
 mod rids;
@@ -14,7 +15,9 @@ use super::congestion::{Congestion, Length, Sample};
 use super::context::{Context, Datagram};
 use super::ids::RequestId;
 use super::outcome::{Class, Completion, NotExecuted, Outcome, Target};
-use super::request::{Buffers, Destinations, Operation, Part, Path, Request, Role, Transmission};
+use super::request::{
+    Buffers, Destinations, Operation, Order, Part, Path, Request, Role, Transmission,
+};
 use super::routing::{DirectRead, Paths, Routing};
 use super::session::{Sessions, UPDATE_BATCH_DELAY};
 use crate::message::{MessageHead, write_packets};
@@ -145,6 +148,13 @@ impl Sender {
 
         let len = operation.body.len();
         let length = Length::of(len, &cx.config);
+        if operation.order != Order::Any {
+            Self::link(role, &mut operation, sessions, cx);
+            // It leaves at once, and would overtake them.
+            if length == Length::Long {
+                self.flush_bundles(now, sessions, cx);
+            }
+        }
         let copies = self.paths.extra_copies(&cx.config);
         let claim = self
             .congestion
@@ -159,7 +169,7 @@ impl Sender {
 
         let id = if let Some(id) = self.bundles.open_request(class, len)
             && let Some(open) = self.requests.find(id)
-            && open.can_append(role)
+            && open.can_append(role, &operation)
         {
             id
         } else {
@@ -206,6 +216,9 @@ impl Sender {
     pub(crate) fn send_due(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         if self.bundles.has_unsent() {
             self.flush_bundles(now, sessions, cx);
+        }
+        if cx.chain.needs_review {
+            self.repair_order(now, sessions, cx);
         }
         if !self.downloads.is_empty() && cx.output.ready_packets() == 0 {
             self.downloads.send_pulls(now, &mut self.congestion, cx);
@@ -310,7 +323,25 @@ impl Sender {
     }
 
     /// Routes and transmits `part` of a request, and arms its retransmission timer.
+    #[inline]
     fn transmit(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        part: Part,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
+        if cx.chain.in_flight > 1 && self.requests.find(id).is_some_and(Request::is_ordered) {
+            for id in std::iter::once(id).chain(self.split_at_gap(id)) {
+                self.transmit_unchanged(now, id, part, sessions, cx);
+            }
+        } else {
+            self.transmit_unchanged(now, id, part, sessions, cx);
+        }
+    }
+
+    fn transmit_unchanged(
         &mut self,
         now: Instant,
         id: RequestId,
@@ -516,6 +547,10 @@ impl Sender {
             return;
         }
 
+        if request.is_parked() {
+            self.handle_parked_timer(now, id, sessions, cx);
+            return;
+        }
         if request.is_watched() && self.poll_read(now, id, sessions, cx) {
             return;
         }
@@ -1132,6 +1167,17 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
+        if header.extensions.after.is_some() {
+            let position_in = |request: &Request| request.position_matching(&header.extensions);
+            if let Some(OperationRef { id, .. }) =
+                self.requests.find_by_rid(header.rid, position_in)
+            {
+                self.last_heard_at = now;
+                self.park(id, cx);
+            }
+            return;
+        }
+
         // A DROP for the first operation may apply to the whole bundle, so keep that together.
         let id = match self.find_target(header, &cx.config) {
             Some(OperationRef { id, position: 0 }) => id,
@@ -1330,10 +1376,20 @@ impl Sender {
                 ticket,
                 seq,
                 submitted,
+                order,
                 ..
             }) = request.take_operation(position)
         {
             completed += 1;
+            if order != Order::Any {
+                cx.chain.on_completed();
+                if order == Order::Chained && outcome.is_unanswered() {
+                    cx.chain.on_given_up(ticket, &mut cx.counters);
+                    if let Some(session) = &mut session {
+                        session.fence_together_from(seq);
+                    }
+                }
+            }
             if let Some(session) = &mut session {
                 session.complete(seq);
             }
@@ -1353,6 +1409,8 @@ impl Sender {
             return;
         }
 
+        // Even the end of a read can let a fence pass.
+        cx.chain.needs_review = cx.chain.may_have_parked;
         if let Some(claim) = self.requests.finish_removal(id, completed) {
             self.congestion.release(claim, completed);
         }

@@ -17,13 +17,18 @@ pub(crate) enum Current {
 pub(crate) struct Session {
     client: u64,
     first_unacked: u64,
-    /// Whether each seq from `first_unacked` on has completed. Bounded by the seq window, and never
-    /// starts with `true`.
+    /// Whether each seq from `first_unacked` on has completed. Bounded by the seq window, and
+    /// starts with `true` only for `given_up`.
     completed: VecDeque<bool>,
     outstanding: usize,
     /// Lower bound on when the servers last ordered a request from this session.
     last_used_at: Instant,
     unfenced: Option<Unfenced>,
+    /// The first and the last of some seqs that `first_unacked` must pass in one step.
+    given_up: Option<(u64, u64)>,
+    keeps_order: bool,
+    /// The seq of the latest ordered write, or 0.
+    last_ordered: u64,
 }
 
 /// Abandoned operations whose late copies the servers may still execute.
@@ -45,7 +50,48 @@ impl Session {
             outstanding: 0,
             last_used_at: requested_at,
             unfenced: None,
+            given_up: None,
+            keeps_order: false,
+            last_ordered: 0,
         }
+    }
+
+    pub(crate) const fn id(&self) -> u64 {
+        self.client
+    }
+
+    /// Records an ordered write, and returns the seq that it must name as its predecessor, or 0.
+    pub(crate) const fn append_ordered(&mut self, seq: u64) -> u64 {
+        let previous = std::mem::replace(&mut self.last_ordered, seq);
+        if self.keeps_order && previous >= self.first_unacked {
+            previous
+        } else {
+            0
+        }
+    }
+
+    /// Whether the servers obey the *after* extension.
+    pub(crate) const fn keeps_order(&self) -> bool {
+        self.keeps_order
+    }
+
+    pub(crate) const fn set_keeps_order(&mut self) {
+        self.keeps_order = true;
+    }
+
+    /// Whether the next request would tell the servers to ignore all abandoned operations.
+    pub(crate) fn can_fence_abandoned(&self) -> bool {
+        (self.unfenced).is_none_or(|it| it.highest_abandoned < self.first_unacked)
+    }
+
+    /// Keeps `first_unacked` from stopping at a read between the ordered writes from `first` on. A
+    /// late copy of the next write would then find its predecessor below the window, and run in
+    /// its place.
+    ///
+    /// `first` must still be outstanding.
+    pub(crate) fn fence_together_from(&mut self, first: u64) {
+        let first = self.given_up.map_or(first, |(old, _)| old.min(first));
+        self.given_up = Some((first, self.last_ordered));
     }
 
     /// Returns whether the session must be renewed before its next operation.
@@ -104,6 +150,15 @@ impl Session {
         // `first_unacked` tells the servers to ignore all lower seqs, so it must never pass an
         // operation that is still waiting for its reply.
         while self.completed.front() == Some(&true) {
+            if let Some((first, last)) = self.given_up
+                && first == self.first_unacked
+            {
+                let mut together = (first..=last).zip(&self.completed);
+                if !together.all(|(_, has_ended)| *has_ended) {
+                    break;
+                }
+                self.given_up = None;
+            }
             self.completed.pop_front();
             self.first_unacked += 1;
         }
@@ -144,7 +199,7 @@ impl Session {
         }
     }
 
-    fn is_outstanding(&self, seq: u64) -> bool {
+    pub(crate) fn is_outstanding(&self, seq: u64) -> bool {
         seq.checked_sub(self.first_unacked)
             .is_some_and(|offset| self.completed.get(offset as usize) == Some(&false))
     }
@@ -156,7 +211,7 @@ impl Session {
             "session {client} exceeds its window of {window} seqs"
         );
         invariant!(
-            self.completed.front() != Some(&true),
+            self.completed.front() != Some(&true) || self.given_up.is_some(),
             "first_unacked of session {client} has not advanced"
         );
         let pending = self.completed.iter().filter(|ended| !**ended).count();

@@ -227,8 +227,7 @@ impl Bodies {
             head.key,
             body,
         );
-        // A bundle and a single operation with the same bytes are different requests.
-        Digest(digest.0 ^ u128::from(head.operations() - 1))
+        Digest(digest.0 ^ head.shape())
     }
 }
 

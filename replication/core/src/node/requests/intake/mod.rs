@@ -331,6 +331,16 @@ impl Intake {
             return None;
         }
 
+        // Nodes of the first format would misread such an entry. If we merely lag behind the switch,
+        // the client retransmits.
+        let keeps_order =
+            || self.config.mode == Mode::Unreplicated || cx.raft.settings().keeps_order();
+        if head.after != 0 && !(head.has_valid_order() && keeps_order()) {
+            cx.counters().requests_refused_invalid_session += 1;
+            self.forwarders.finished(&head);
+            return None;
+        }
+
         let arrival = record_arrival(&request, arrived_at, queued_at, cx);
         if !head.updates_session() && self.is_direct_read(&head, &request) {
             // Only the leader answers a load-balanced read.
@@ -631,7 +641,8 @@ impl Intake {
                 let should_answer = cx.raft.is_leader()
                     && cx.now < arrival.deadline
                     && !guard!("leader-answers-unapplied-copy", index > applied);
-                should_answer && self.answer_retransmission(request, index, cx)
+                // Only the applier knows whether the entry of an ordered write came too early.
+                should_answer && (head.after != 0 || self.answer_retransmission(request, index, cx))
             }
         };
         if !must_order {
@@ -713,11 +724,7 @@ impl Intake {
                 cx.counters().requests_answered_from_cache += 1;
 
                 // The index of the opening entry is the session's client id.
-                let session = Session {
-                    client: index,
-                    seq: nonce.seq,
-                    first_unacked: nonce.first_unacked,
-                };
+                let session = cx.raft.committed_settings().opened_session(index, nonce);
                 let extensions = Extensions {
                     session: Some(session),
                     entry_index: Some(index),
