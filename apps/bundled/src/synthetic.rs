@@ -82,6 +82,9 @@ pub struct Partition {
     writes: u64,
 }
 
+/// Replies are copied from here, so that a benchmark doesn't measure an allocation of ours.
+static FILLER: [u8; 4096] = [0xa5; 4096];
+
 impl Partition {
     /// Consumes the CPU time that the request asks for, and writes a reply of the requested size.
     fn execute(request: &[u8], reply: &mut Reply) {
@@ -97,7 +100,9 @@ impl Partition {
         spin(Duration::from_nanos(request.cpu_ns.into()), Instant::now);
 
         let len = (request.reply_len as usize).min(reply.remaining());
-        reply.write(&vec![0xa5; len]);
+        for start in (0..len).step_by(FILLER.len()) {
+            reply.write(&FILLER[..FILLER.len().min(len - start)]);
+        }
     }
 }
 
