@@ -276,7 +276,9 @@ impl SessionUse {
             session.highest_seq_when_idle = session.highest_seq;
             let first = session.seqs_in_flight.first().copied();
             // Ordered writes that have failed together are acknowledged together.
-            if !(is_ordered && first.is_some() && first < session.abandoned) {
+            let has_failed =
+                session.has_expired || session.abandoned >= Some(session.first_unacked_when_idle);
+            if !(is_ordered && has_failed && first.is_some()) {
                 session.first_unacked_when_idle = first.unwrap_or(session.highest_seq + 1);
             }
             current == Some(*id) || !session.seqs_in_flight.is_empty()

@@ -141,7 +141,6 @@ struct RequestState {
     /// `None` if the request is sessionless or its session isn't open.
     session: Option<Handle>,
     context: QueryContext,
-    has_early_write: bool,
 }
 
 impl Applier {
@@ -602,7 +601,6 @@ impl Applier {
                         is_replier,
                         session: self.replicated.enter_session(index, &entry.request),
                         context,
-                        has_early_write: false,
                     };
                     self.execute_operations(shared, committed, started, send, should_continue)
                 }
@@ -664,7 +662,7 @@ impl Applier {
                         "entry {} has started, but its session refuses it",
                         operation.index
                     );
-                    self.decline(admission, &mut shared, operation, send)
+                    self.decline(admission, &shared, operation, send)
                 }
             };
 
@@ -945,7 +943,7 @@ impl Applier {
     fn decline(
         &mut self,
         admission: Admission,
-        shared: &mut RequestState,
+        shared: &RequestState,
         operation: &Committed,
         send: &mut Transmit<'_>,
     ) -> Effect {
@@ -1003,8 +1001,8 @@ impl Applier {
                 Effect::AboveWindow
             }
             Admission::Early => {
-                // One DROP is enough for a bundle.
-                if is_replier && !std::mem::replace(&mut shared.has_early_write, true) {
+                // One DROP stands for a whole bundle, but its first operation may be a read.
+                if is_replier && (operation.part.position == 0 || operation.part.is_last) {
                     self.reply_writer
                         .send_early_drop(request, &mut self.counters, send);
                 }
@@ -1090,7 +1088,6 @@ impl Applier {
             is_replier,
             session,
             context,
-            ..
         }: &mut RequestState,
         operation: &Committed,
         started: &mut Option<Started>,

@@ -57,7 +57,7 @@ impl Sender {
 
     /// Handles the DROP of a request that the servers got before the write that it follows.
     pub(super) fn park(&mut self, id: RequestId, cx: &mut Context) {
-        if let Some(request) = self.requests.find_mut(id) {
+        if let Some(request) = self.requests.find_mut(id).filter(|it| !it.is_parked()) {
             request.park();
             request.cap_retransmit_timeout(self.rtt.timeout());
             cx.counters.writes_early += 1;
