@@ -6,9 +6,9 @@ use lab::Scenario;
 use lab::scenario::Setup;
 use r2p2::client::{NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet};
-use simulator::Flight;
 use simulator::registers::Request::{Add, Get, Set};
 use simulator::registers::decode_reply;
+use simulator::{Flight, Latency, WorldConfig};
 
 use crate::common::{MS, SECOND, halts_in_format_1};
 
@@ -96,6 +96,25 @@ fn writes_keep_their_order_through_a_failover() {
         };
         assert_eq!(decode_reply(&reply), Some(position));
     }
+}
+
+#[test]
+fn order_costs_no_round_trips() {
+    let [concurrent, ordered] = [false, true].map(|is_ordered| {
+        let distant = |config: &mut WorldConfig| config.network.latency = Latency::Constant(MS / 2);
+        let mut s = bundling(32).with(distant).registers();
+        if is_ordered {
+            s.client_mut(0).set_ordered();
+        }
+        s.client(0).value(Set(1, 0));
+        let start = s.now();
+        set_all(&mut s, 1..=1000, |_| 24);
+        s.now().since(start)
+    });
+    assert!(
+        ordered * 95 <= concurrent * 100,
+        "{ordered:?}, {concurrent:?}"
+    );
 }
 
 /// A client of raw bytes can't tell, and takes every request for a write.
