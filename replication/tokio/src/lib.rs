@@ -166,8 +166,8 @@ impl<S: Interface> AsyncClient<S> {
     /// new ones fail with [`CallErrorKind::QueueFull`]. Reads stay concurrent.
     ///
     /// If the client gives up on a write, for example after its timeout, no later one runs in its
-    /// place: the outstanding ones fail, and so do all further writes of the existing handles, which
-    /// share one order. Find out where to continue, and take a new handle.
+    /// place: the outstanding ones fail, and so do all further writes of the existing handles,
+    /// which share one order. Find out where to continue, and take a new handle.
     #[must_use]
     pub fn ordered(&self) -> Self {
         let state = self.driver.shared.state();
@@ -191,7 +191,8 @@ impl<S: Interface> AsyncClient<S> {
     /// told how many it missed.
     ///
     /// The client keeps its session alive while a subscription exists. With
-    /// [`ClientOptions::session_expiry`], it also reports [`Notification::ContactLost`] if it can't.
+    /// [`ClientOptions::session_expiry`], it also reports [`Notification::ContactLost`] if it
+    /// can't.
     pub fn subscribe(&self) -> Subscription<S> {
         // Without a queue, the subscription has already ended.
         let mut id = 0;

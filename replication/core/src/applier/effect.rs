@@ -115,7 +115,7 @@ r2p2::counters! {
     entries_ignored_below_window,
     /// Log entries ignored because their sequence number was above the session's window.
     entries_ignored_above_window,
-    /// Ordered writes ignored because they had overtaken an earlier one. Their client sends them again.
+    /// Ordered writes ignored because they had overtaken an earlier one, and so are sent again.
     entries_ignored_early,
     /// Operations that were dropped, because they failed or an operator skipped them.
     entries_ignored_excluded,

@@ -906,8 +906,9 @@ impl<'a, E> Context<'a, E> {
     /// The client receives each event once and in order, or is told how many it missed. It misses
     /// its oldest events if too many are unacknowledged and its backlog is the largest. It also
     /// misses any event that is larger than `limits.reply_max`, or that comes after 24 MiB of
-    /// distinct events in one call (48 MiB for those of up to 1 KiB). Events that it hasn't received
-    /// when its session ends are lost without a count, and sending to a closed session is a no-op.
+    /// distinct events in one call (48 MiB for those of up to 1 KiB). Events that it hasn't
+    /// received when its session ends are lost without a count, and sending to a closed session is
+    /// a no-op.
     pub fn send_bytes(&mut self, client: ClientId, event: impl Into<Bytes>) {
         let Effects {
             messages, scratch, ..

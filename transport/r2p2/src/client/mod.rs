@@ -163,8 +163,8 @@ impl Client {
     /// Submits a write that executes after all earlier ones from this method, or not at all
     /// (docs/internals/protocol/order.md).
     ///
-    /// If one of them ends without a reply and wasn't [cancelled](Self::cancel), all later ones that
-    /// are outstanding fail with it. [`ClientCounters::ordered_writes_failed`] then changes.
+    /// If one of them ends without a reply and wasn't [cancelled](Self::cancel), all later ones
+    /// that are outstanding fail with it. [`ClientCounters::ordered_writes_failed`] then changes.
     ///
     /// # Errors
     ///

@@ -329,7 +329,8 @@ impl Request {
         self.transmissions.is_parked = true;
     }
 
-    /// Whether the request may be retransmitted before its timeout. Long ones have their own repair.
+    /// Whether the request may be retransmitted before its timeout. Long ones have their own
+    /// repair.
     pub(crate) const fn may_hurry(&self) -> bool {
         let sent = &self.transmissions;
         let is_in_transit = (self.upload.is_some() && !sent.is_parked) || self.is_downloading();

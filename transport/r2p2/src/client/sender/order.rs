@@ -15,7 +15,8 @@ impl Sender {
         match session {
             _ if chain.failed.is_some() => false,
             Some(session) if session.keeps_order() => {
-                // During a repair, a new write would arrive ahead of the copies, and be dropped too.
+                // During a repair, a new write would arrive ahead of the copies, and be dropped
+                // too.
                 let is_chained = !chain.is_repairing && chain.session == session.id();
                 chain.in_flight == 0 || is_chained
             }

@@ -929,7 +929,8 @@ impl Divergence {
         self.distrust_state(index, repair_min, cx.out);
     }
 
-    /// Like [`distrust_state`](Self::distrust_state), for a difference that an operator must explain.
+    /// Like [`distrust_state`](Self::distrust_state), for a difference that an operator must
+    /// explain.
     fn quarantine(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {
         out.counters_mut().states_diverged += 1;
         self.distrust_state(index, repair_min, out);

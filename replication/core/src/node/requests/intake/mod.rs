@@ -331,8 +331,8 @@ impl Intake {
             return None;
         }
 
-        // Nodes of the first format would misread such an entry. If we merely lag behind the switch,
-        // the client retransmits.
+        // Nodes of the first format would misread such an entry. If we merely lag behind the
+        // switch, the client retransmits.
         let keeps_order =
             || self.config.mode == Mode::Unreplicated || cx.raft.settings().keeps_order();
         if head.after != 0 && !(head.has_valid_order() && keeps_order()) {
