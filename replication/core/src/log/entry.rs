@@ -473,12 +473,12 @@ const BUNDLE_BIT: u32 = 1 << 30;
 /// distance.
 const REFUSED_BIT: u32 = 1 << 28;
 
-/// Marks the seq of an ordered write, whose upper bits hold [`RequestHead::after`]. No seq in a
-/// session is that large, and an older archiver copies it without looking.
-const AFTER_BIT: u64 = 1 << 63;
+/// Marks the seq of an ordered write, whose next bits hold [`RequestHead::after`] minus 1. No seq
+/// in a session is that large, and an older archiver copies it without looking.
+const AFTER_MARK: u64 = 0b11 << 62;
 const AFTER_SHIFT: u32 = 49;
 
-const _: () = assert!(SEQ_WINDOW_MAX < AFTER_BIT >> AFTER_SHIFT);
+const _: () = assert!(SEQ_WINDOW_MAX - 1 <= !AFTER_MARK >> AFTER_SHIFT);
 
 /// Maximum distance from a session's `first_unacked` to a bundle's sequence number.
 pub(crate) const BUNDLE_DISTANCE_MAX: u64 = SEQ_WINDOW_MAX;
@@ -535,7 +535,7 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
 
     let seq_field = match head.after {
         0 => session.seq,
-        after => session.seq | AFTER_BIT | u64::from(after) << AFTER_SHIFT,
+        after => session.seq | AFTER_MARK | u64::from(after - 1) << AFTER_SHIFT,
     };
 
     let mut bytes = [0; HEAD_LEN];
@@ -562,9 +562,9 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
     // Outside a session, the field holds an arbitrary nonce.
     let (seq, after) = match u64_at(40) {
-        field if field & AFTER_BIT != 0 && has_session && u64_at(32) != 0 => (
+        field if field >= AFTER_MARK && has_session && u64_at(32) != 0 => (
             field & ((1 << AFTER_SHIFT) - 1),
-            ((field & !AFTER_BIT) >> AFTER_SHIFT) as u16,
+            ((field & !AFTER_MARK) >> AFTER_SHIFT) as u16 + 1,
         ),
         field => (field, 0),
     };
