@@ -377,6 +377,9 @@ fn recent_seeds_are_clean() {
         // could stand on its state.
         780_478_284_730,
         18_442_241_736_964_864_385,
+        // Failed ordered writes held the fence back, so no request counted as the oldest, and all
+        // retransmissions were deferred.
+        18_442_242_661_301_657_692,
     ];
     for seed in sample(seeds, 2) {
         let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());

@@ -851,8 +851,7 @@ impl Sender {
         let is_overtaken = self
             .requests
             .is_overtaken(SendOrder::of_latest(id, request));
-        let session = sessions.table.extension(request.role(), &cx.config);
-        let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
+        let is_oldest = sessions.table.is_oldest(request.role());
         let is_overfull = request
             .claim()
             .is_some_and(|claim| self.congestion.is_overfull(claim));

@@ -338,6 +338,18 @@ impl SessionTable {
         }
     }
 
+    /// Whether no earlier operation of the same session is outstanding. `first_unacked` can't tell,
+    /// because it stays behind after [writes have failed](Session::fence_together_from).
+    pub(crate) fn is_oldest(&self, role: Role) -> bool {
+        let Role::Session { client, seq } = role else {
+            return true;
+        };
+        self.get(client).is_none_or(|session| {
+            let mut earlier = (session.first_unacked..seq).zip(&session.completed);
+            earlier.all(|(_, has_ended)| *has_ended)
+        })
+    }
+
     /// Builds the session header extension.
     pub(crate) fn extension(&self, role: Role, config: &ClientConfig) -> Option<wire::Session> {
         match role {
