@@ -380,6 +380,8 @@ fn recent_seeds_are_clean() {
         // Failed ordered writes held the fence back, so no request counted as the oldest, and all
         // retransmissions were deferred.
         18_442_242_661_301_657_692,
+        // A fixed build compared its hash before it met the verdict on a call that it had executed.
+        18_442_245_381_718_995_111,
     ];
     for seed in sample(seeds, 2) {
         let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());

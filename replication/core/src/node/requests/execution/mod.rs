@@ -983,6 +983,12 @@ impl Execution {
         newest_snapshot: LogIndex,
         cx: &mut Context<'_>,
     ) -> Option<(StateHash, Outcome)> {
+        // A verdict in the log explains the difference, and will replace our state. As a difference
+        // between builds, it would be held until an operator acts.
+        let awaits_verdict = !self.halts.has_obeyed_all(self.dispatched, cx.raft.log());
+        if awaits_verdict && self.divergence.diverged_at().is_none() {
+            return None;
+        }
         self.divergence
             .compare_hashes(self.min_repair_index(newest_snapshot), cx)
     }
