@@ -291,7 +291,8 @@ impl SessionModel {
             return Effect::BelowWindow;
         }
         let is_pending = |seq| seq >= session.first_unacked && !session.written.contains(&seq);
-        if is_pending(seq) && entry.predecessor().is_some_and(is_pending) {
+        let is_recorded = !entry.read_only || matches!(session.fit, Fit::Foreign(_));
+        if is_recorded && is_pending(seq) && entry.predecessor().is_some_and(is_pending) {
             return Effect::Early;
         }
         if seq - session.first_unacked >= limits.seq_window {

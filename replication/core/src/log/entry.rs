@@ -360,11 +360,10 @@ impl Entry {
             && TickEntry::parse(body).is_some_and(|tick| tick.timers_max > 0)
     }
 
-    /// The seq of the write that must be executed before this operation, if any. A read never
-    /// waits, even if its client took it for a write.
+    /// The seq of the write that must be executed before this operation, if any.
     #[inline]
     pub fn predecessor(&self) -> Option<u64> {
-        if self.request.after == 0 || self.read_only {
+        if self.request.after == 0 {
             return None;
         }
         Some((self.request.session?.seq).saturating_sub(self.request.after.into()))

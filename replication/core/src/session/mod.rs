@@ -613,9 +613,16 @@ impl SessionTable {
         else {
             return false;
         };
-        let window = &self.sessions.get(handle).window;
+        let SessionState {
+            window,
+            compatibility,
+            ..
+        } = self.sessions.get(handle);
+        // A read needn't wait, unless its refusal would be recorded, and let its successor pass.
+        let is_recorded = !entry.read_only || !compatibility.is_compatible();
         // A write that has been executed may still get its cached reply.
-        predecessor >= window.first().max(session.first_unacked)
+        is_recorded
+            && predecessor >= window.first().max(session.first_unacked)
             && !window.contains(predecessor)
             && !window.contains(session.seq)
             && !mutated!(OrderIgnored)
