@@ -380,7 +380,7 @@ fn recent_seeds_are_clean() {
         // Failed ordered writes held the fence back, so no request counted as the oldest, and all
         // retransmissions were deferred.
         18_442_242_661_301_657_692,
-        // A fixed build compared its hash before it met the verdict on a call that it had executed.
+        // A fixed build compared its hash before it had the verdict on a call that it had executed.
         18_442_245_381_718_995_111,
         // An incompatible client's write looked like a read, and its refusal let a later write pass.
         720_196_553_636,

@@ -941,6 +941,11 @@ impl Execution {
         if !self.is_verified() {
             return false;
         }
+        // A member that lacks the verdict may have executed the call. It would take the difference
+        // for one between builds, and hold its state until an operator acts.
+        if cx.raft.log().has_later_decision(digest.index) {
+            return false;
+        }
         let hash = digest.to_comparable(self.config.build_info());
         let has_new_fields = self.divergence.record_own_fields(hash, digest.fields);
         if !self.divergence.record_own_hash(hash) && !has_new_fields {
@@ -983,12 +988,6 @@ impl Execution {
         newest_snapshot: LogIndex,
         cx: &mut Context<'_>,
     ) -> Option<(StateHash, Outcome)> {
-        // A verdict in the log explains the difference, and will replace our state. As a difference
-        // between builds, it would be held until an operator acts.
-        let awaits_verdict = !self.halts.has_obeyed_all(self.dispatched, cx.raft.log());
-        if awaits_verdict && self.divergence.diverged_at().is_none() {
-            return None;
-        }
         self.divergence
             .compare_hashes(self.min_repair_index(newest_snapshot), cx)
     }
