@@ -134,6 +134,7 @@ pub mod internal;
 pub mod methods;
 pub mod node;
 #[cfg(feature = "program")]
+mod pause;
 mod program;
 pub mod service;
 #[cfg(feature = "simulator")]

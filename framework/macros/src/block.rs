@@ -209,6 +209,10 @@ impl Block {
         self.type_name("", "Reply")
     }
 
+    pub(crate) fn has_method(&self, name: &str) -> bool {
+        self.methods().iter().any(|method| method.name() == name)
+    }
+
     pub(crate) fn methods(&self) -> &[Method] {
         &self.methods
     }

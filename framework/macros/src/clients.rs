@@ -14,6 +14,7 @@ use syn::Ident;
 use crate::block::Block;
 use crate::messages::parameters;
 use crate::method::{Argument, Method};
+use crate::subscriptions::{self, Flavor};
 
 pub(crate) fn generate(block: &Block) -> TokenStream {
     let state = block.state();
@@ -76,6 +77,7 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
     let channel = quote!(::hovercraft::methods::Channel<#state>);
     let calls = calls(block, client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
+    let subscriptions = subscriptions::generate(block, client, Flavor::Blocking);
     quote! {
         #[doc = #doc]
         #allow
@@ -85,6 +87,7 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
         #connect
         #calls
         #conversions
+        #subscriptions
     }
 }
 
@@ -135,8 +138,7 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
     let allow = block.allowed_lints();
     let connect = connect(block, client, &quote!(::hovercraft::AsyncClient));
     // A method of the service wins, and `from` still gives its client an ordered channel.
-    let is_taken = block.methods().iter().any(|it| it.name() == "ordered");
-    let ordered = (!is_taken).then(|| {
+    let ordered = (!block.has_method("ordered")).then(|| {
         quote! {
             #allow
             impl #client {
@@ -152,6 +154,7 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
     let channel = quote!(::hovercraft::methods::AsyncChannel<#state>);
     let calls = calls(block, client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
+    let subscriptions = subscriptions::generate(block, client, Flavor::Async);
     let definition = quote! {
         #[doc = #doc]
         #allow
@@ -161,7 +164,7 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
     quote! {
         // Local reads are async without tokio.
         ::hovercraft::__if_tokio! {
-            { #definition<__C = ::hovercraft::AsyncClient<#state>>(__C); #connect #ordered }
+            { #definition<__C = ::hovercraft::AsyncClient<#state>>(__C); #connect #ordered #subscriptions }
             else
             { #definition<__C>(__C); }
         }
@@ -203,7 +206,7 @@ fn calls(
 /// Returns the client's functions for the reads and for the writes.
 ///
 /// `stub` receives the method, the expression for its request, and one that unwraps `__reply`.
-fn stubs(
+pub(crate) fn stubs(
     block: &Block,
     stub: impl Fn(&Method, TokenStream, TokenStream) -> TokenStream,
 ) -> (Vec<TokenStream>, Vec<TokenStream>) {
@@ -242,7 +245,7 @@ fn stubs(
 
 /// Returns the constructor, unless the service needs its name. `from` works in any case.
 fn connect(block: &Block, client: &Ident, untyped: &TokenStream) -> Option<TokenStream> {
-    if block.methods().iter().any(|it| it.name() == "connect") {
+    if block.has_method("connect") {
         return None;
     }
 

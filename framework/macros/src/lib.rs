@@ -18,6 +18,7 @@ mod lints;
 mod marks;
 mod messages;
 mod method;
+mod subscriptions;
 mod transactions;
 mod types;
 

@@ -6,6 +6,7 @@
 //! Import it from `hovercraft::client`, with the `tokio` feature.
 
 mod ordered;
+mod waiting;
 mod watchdog;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -23,8 +24,8 @@ use hovercraft_config::ClientOptions;
 use hovercraft_core::Position;
 use hovercraft_core::service::{Interface, Service};
 use hovercraft_runtime::client::{
-    CallError, CallErrorKind, ConnectError, Connection, Executed, LastError, Origin, decode_event,
-    decode_reply, encode_idempotent,
+    CallError, CallErrorKind, ConnectError, Connection, Executed, LastError, Origin, Waiter,
+    decode_event, decode_reply, encode_idempotent,
 };
 use r2p2::Instant;
 use r2p2::client::{Class, Completion, Notification, Ticket};
@@ -36,6 +37,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 
 use self::ordered::OrderedWrite;
+use self::waiting::WaitingRead;
 use self::watchdog::Watchdog;
 
 /// Buffer limit per subscription, beyond which events are only counted as missed. It's large
@@ -287,11 +289,18 @@ impl<S: Interface> AsyncClient<S> {
             Some(known) if class == Class::Write => {
                 OrderedWrite::submit(&driver, known, body).map(Call::Queued)
             }
+            _ if class == Class::Read
+                && let Some(waiter) = Waiter::current() =>
+            {
+                Ok(Call::Waiting(body, waiter))
+            }
             _ => Ok(Call::Unsent(body)),
         });
         async move {
             decode_reply::<S>(match call? {
                 Call::Unsent(body) => driver.run(class, body).await?,
+                // Without the box, every call's future would be this large.
+                Call::Waiting(body, waiter) => Box::pin(driver.run_waiting(body, waiter)).await?,
                 Call::Queued(write) => write.result().await?,
             })
         }
@@ -346,6 +355,7 @@ impl AsyncClient<Bytes> {
 /// A call whose future hasn't been polled yet.
 enum Call {
     Unsent(Bytes),
+    Waiting(Bytes, Waiter),
     Queued(OrderedWrite),
 }
 
@@ -495,6 +505,8 @@ struct Shared {
 struct State {
     connection: Connection,
     pending_calls: HashMap<Ticket, oneshot::Sender<CallResult>>,
+    /// Those of `pending_calls` that wait for news.
+    waiting_reads: BTreeMap<Ticket, WaitingRead>,
     pending_closes: Vec<oneshot::Sender<()>>,
     pending_renewals: Vec<Renewal>,
     queues: BTreeMap<u64, EventQueue>,
@@ -529,6 +541,7 @@ impl Driver {
         let state = State {
             connection,
             pending_calls: HashMap::new(),
+            waiting_reads: BTreeMap::new(),
             pending_closes: Vec::new(),
             pending_renewals: Vec::new(),
             queues: BTreeMap::new(),
@@ -624,6 +637,7 @@ impl Shared {
             && state.pending_calls.remove(&ticket).is_some()
         {
             state.connection.cancel(ticket);
+            state.waiting_reads.remove(&ticket);
         }
     }
 
@@ -719,6 +733,7 @@ impl Drop for DriverTask {
             return;
         };
         state.pending_calls.clear();
+        state.waiting_reads.clear();
         state.pending_closes.clear();
         state.pending_renewals.clear();
         for mut queue in std::mem::take(&mut state.queues).into_values() {
@@ -745,7 +760,11 @@ async fn requeue() {
 
 impl State {
     fn has_waiting_callers(&self) -> bool {
-        !self.pending_calls.is_empty()
+        self.pending_calls.len() > self.waiting_reads.len()
+            || self
+                .waiting_reads
+                .values()
+                .any(|read| read.is_awaited_elsewhere)
             || !self.pending_closes.is_empty()
             || !self.pending_renewals.is_empty()
             || self.queues.values().any(|queue| queue.is_awaited_elsewhere)
@@ -812,6 +831,9 @@ impl State {
 
     fn complete(&mut self, completions: Vec<Completion>) {
         for completion in completions {
+            if let Some(read) = self.waiting_reads.remove(&completion.ticket) {
+                read.waiter.record(self.connection.now(), &completion);
+            }
             if let Some(caller) = self.pending_calls.remove(&completion.ticket) {
                 // The caller may have dropped its future.
                 _ = caller.send(self.connection.result(completion.outcome));
@@ -825,6 +847,7 @@ impl State {
         #[expect(clippy::disallowed_methods, reason = "the order doesn't matter")]
         let tickets = self.pending_calls.keys().copied();
         for completion in self.connection.cancel_and_collect(tickets) {
+            self.waiting_reads.remove(&completion.ticket);
             if let Some(caller) = self.pending_calls.remove(&completion.ticket) {
                 let answer = self
                     .connection

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use hovercraft_core::Position;
 use r2p2::client::{Completion, NotExecuted, Outcome, Ticket};
-use r2p2::wire::{Header, MessageType, Notice, ReplyStatus};
+use r2p2::wire::{Header, MessageType, Notice, ReplyStatus, Seen};
 use r2p2::{Address, Instant};
 
 use super::violation::{Result, Violation};
@@ -69,6 +69,13 @@ impl Outcomes {
 
     /// Checks the first packet of each transmission of an operation.
     pub fn check_sent(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
+        // A waiting read may start over as an ordinary one.
+        if header.extensions.wait.is_none()
+            && (self.first_packet(ticket)).is_some_and(|it| it.header.extensions.wait.is_some())
+        {
+            self.in_flight.remove(&ticket);
+        }
+
         let FirstPacket {
             header: first,
             sent_at,
@@ -168,6 +175,8 @@ impl Outcomes {
             Outcome::ServiceError(reason) => {
                 got_reply(Some(ReplyStatus::ServiceError), Some(reason))
             }
+            // A waiting read doesn't start over if its session has ended meanwhile.
+            Outcome::Expired if request.is_some_and(|it| it.extensions.wait.is_some()) => true,
             Outcome::Expired => got_reply(Some(ReplyStatus::Expired), None),
             Outcome::ReplyGone => got_reply(Some(ReplyStatus::ReplyGone), None),
             Outcome::TooLarge { .. } => got_reply(Some(ReplyStatus::TooLarge), None),
@@ -216,7 +225,10 @@ impl Outcomes {
     // Only the first packet of a reply carries its status.
     && (!header.first || extensions.status == status)
     && (extensions.session.is_none() || completion.entry_index == extensions.entry_index)
-    && reply.is_none_or(|reply| is_part_of(reply, &header, body))
+    && reply.is_none_or(|reply| match extensions.wait.and_then(|wait| wait.seen) {
+        Some(seen) => seen.digest == Seen::digest_of(reply),
+        None => is_part_of(reply, &header, body),
+    })
         })
     }
 

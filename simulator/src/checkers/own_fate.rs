@@ -164,6 +164,13 @@ impl OwnFate {
             let ticket = ticket_of(&header).or_else(|| self.cancelled());
             let is_current = match ticket {
                 Some(ticket) => {
+                    // A waiting read may start over with a seq of the window.
+                    let was_waiting = |known: &SessionSeq| known.seq >= Session::FIRST_WAITING_SEQ;
+                    if session.seq < Session::FIRST_WAITING_SEQ
+                        && self.session_seqs.get(&ticket).is_some_and(was_waiting)
+                    {
+                        self.session_seqs.remove(&ticket);
+                    }
                     *self.session_seqs.entry(ticket).or_insert(session_seq) == session_seq
                 }
                 None => false,

@@ -17,7 +17,7 @@ use hovercraft_core::log::entry::RequestHead;
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::session::{Lookup, REPLY_OVERHEAD, Remembered};
 use hovercraft_core::{LogIndex, NodeId, Skip};
-use r2p2::wire::{Header, MessageType, ReplyStatus, Session};
+use r2p2::wire::{Header, MessageType, ReplyStatus, Seen, Session};
 use r2p2::{Address, invariant};
 
 use super::bundled::SessionSeq;
@@ -208,7 +208,19 @@ impl Replies {
 
         let earlier = self.expected.len();
         self.check_work(work, effect, calls, applier)?;
-        Ok(self.expected.remove(earlier))
+        let mut owed = self.expected.remove(earlier);
+        // Nor does it know yet whether it will hold this one.
+        if let (
+            Work::Query(DirectRead {
+                wait: Some(wait), ..
+            }),
+            Some(owed),
+        ) = (work, &mut owed)
+            && wait.may_hold
+        {
+            owed.contents.status = None;
+        }
+        Ok(owed)
     }
 
     /// Records the replies that have waited for the end of an entry and for its `verdict`.
@@ -396,6 +408,13 @@ impl Replies {
             Some(ReplyStatus::Refused) if !read.has_entry() => return Ok(()),
             Some(_) => contents.status = None,
             None => {}
+        }
+        // A reply that the client already has is sent without its body.
+        let seen = read.wait.as_ref().and_then(|wait| wait.seen);
+        if let (Some(seen), Some(body), Some(None)) = (seen, &mut contents.body, contents.status)
+            && seen.digest == Seen::digest_of(body)
+        {
+            body.clear();
         }
         self.expect_reply(request, request.client, Some(contents));
         Ok(())

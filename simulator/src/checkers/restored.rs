@@ -87,7 +87,8 @@ impl Restored {
         self.should_restore_at_flush = false;
         // A reply address isn't in any snapshot, and the original still has it when it re-executes
         // an entry after a panic, so the copy must always get it too.
-        if matches!(work, Work::ReplyAt(..)) {
+        // Nor is which sessions get packed events.
+        if matches!(work, Work::ReplyAt(..) | Work::Packs { .. }) {
             _ = self.copy.handle(work.clone(), &mut |_, _| ());
             return Ok(());
         }

@@ -123,6 +123,7 @@ fn the_oldest_records_are_dropped_first_and_counted() {
     );
 
     let completion = |ticket| Completion {
+        has_waited: false,
         ticket: Ticket(ticket),
         outcome: Outcome::Unknown,
         entry_index: None,

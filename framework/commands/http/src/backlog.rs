@@ -212,7 +212,7 @@ impl Backlog {
         }
 
         let count = (missed_until - last).to_string();
-        let missed = encode_event("missed", Some(missed_until), count.as_bytes());
+        let missed = encode_event("missed", Some(&missed_until), count.as_bytes());
         Some((missed_until, missed.into()))
     }
 }
@@ -335,7 +335,7 @@ mod tests {
     fn missed(id: u64, count: u64) -> Option<(u64, Bytes)> {
         Some((
             id,
-            encode_event("missed", Some(id), count.to_string().as_bytes()).into(),
+            encode_event("missed", Some(&id), count.to_string().as_bytes()).into(),
         ))
     }
 }

@@ -115,6 +115,7 @@ impl<'a> Budget<'a> {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct Call {
     codec: &'static Codec,
     /// `None` if the caller sent a whole request, and so gets the whole reply.
@@ -175,6 +176,15 @@ impl Call {
 
     pub(crate) const fn codec(&self) -> &'static Codec {
         self.codec
+    }
+
+    pub(crate) const fn method(&self) -> Option<&'static JsonMethod> {
+        self.method
+    }
+
+    /// The request in the service's encoding.
+    pub(crate) fn request(&self) -> Bytes {
+        self.request.clone()
     }
 
     /// Sends the request and returns the reply in the caller's encoding.

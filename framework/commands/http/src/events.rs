@@ -1,4 +1,4 @@
-//! Streams a session's events as server-sent events.
+//! Sends the events of a session or a watch as a stream of server-sent events.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -16,24 +16,42 @@ use crate::response::Body;
 use crate::session::{EndReason, Reader, SessionGuard};
 use crate::sse::COMMENT;
 use crate::state::State;
+use crate::watch::Watch;
 
 /// An idle stream sends a comment this often, to detect clients that have gone away.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Streams `first`, followed by the events from `reader`. Passing a `guard` ends the session with
-/// the stream.
+/// Where a stream's events come from.
+pub(crate) enum Origin {
+    /// With a guard, the session ends with the stream.
+    Session {
+        reader: Reader,
+        _guard: Option<SessionGuard>,
+    },
+    Watch(Watch),
+}
+
+impl Origin {
+    /// Returns the next event, or as an error the last one. This is cancel safe.
+    async fn next(&mut self) -> Result<Bytes, Bytes> {
+        match self {
+            Self::Session { reader, .. } => reader.next().await.map_err(EndReason::to_event),
+            Self::Watch(watch) => watch.next().await,
+        }
+    }
+}
+
+/// Streams `first`, followed by the events from `origin`.
 pub(crate) fn stream(
     state: Arc<State>,
     caller: Caller,
     first: Bytes,
-    reader: Reader,
-    guard: Option<SessionGuard>,
+    origin: Origin,
 ) -> Response<Body> {
     let source = Source {
         state,
         caller,
-        reader,
-        _guard: guard,
+        origin,
     };
     let events = Events(Some(Box::pin(async {
         StreamItem {
@@ -55,8 +73,7 @@ pub(crate) fn stream(
 struct Source {
     state: Arc<State>,
     caller: Caller,
-    reader: Reader,
-    _guard: Option<SessionGuard>,
+    origin: Origin,
 }
 
 struct StreamItem {
@@ -65,11 +82,8 @@ struct StreamItem {
 }
 
 impl StreamItem {
-    fn last(end: EndReason) -> Self {
-        Self {
-            event: end.to_event(),
-            rest: None,
-        }
+    fn last(event: Bytes) -> Self {
+        Self { event, rest: None }
     }
 }
 
@@ -81,11 +95,11 @@ impl Source {
     /// Waits for the next event, or yields a keep-alive comment. Ends the stream if the caller's
     /// token has been revoked.
     async fn next(mut self) -> StreamItem {
-        let next = tokio::time::timeout(COMMENT_INTERVAL, self.reader.next())
+        let next = tokio::time::timeout(COMMENT_INTERVAL, self.origin.next())
             .await
             .unwrap_or(Ok(COMMENT));
         if !self.state.is_token_valid(&self.caller) {
-            return StreamItem::last(EndReason::Unauthorized);
+            return StreamItem::last(EndReason::Unauthorized.to_event());
         }
 
         match next {
@@ -120,8 +134,23 @@ pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     let value = query
         .split('&')
         .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
+    percent_decode(value)
+}
 
-    let mut bytes = value.bytes();
+/// Percent-decodes each `name=value` of a query. Returns `None` if one is malformed.
+pub(crate) fn query_words(query: &str) -> Option<Vec<String>> {
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    pairs
+        .map(|pair| {
+            String::from_utf8(percent_decode(pair)?)
+                .ok()
+                .filter(|_| pair.contains('='))
+        })
+        .collect()
+}
+
+fn percent_decode(text: &str) -> Option<Vec<u8>> {
+    let mut bytes = text.bytes();
     let mut decoded = Vec::new();
     while let Some(byte) = bytes.next() {
         decoded.push(match byte {

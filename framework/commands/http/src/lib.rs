@@ -43,5 +43,6 @@ mod sse;
 mod state;
 mod sync;
 mod tokens;
+mod watch;
 
 pub use self::command::command;

@@ -21,6 +21,8 @@ const FILES_PER_CLIENT: usize = 6;
 /// Caps each of streams, sessions, calls and keys regardless of `ulimit -n`, to bound the memory
 /// that the byte budgets don't cover.
 const PER_RESOURCE_MAX: usize = 1024;
+/// A watch has no cluster client of its own, and buffers nothing.
+const WATCHES_MAX: usize = 16_384;
 pub(crate) const BODY_BYTES_MAX: usize = 64 << 20;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
@@ -32,6 +34,7 @@ pub(crate) struct Limits {
     /// Calls in flight. Half of `connections`, so that a new connection can always be admitted.
     pub(crate) calls: usize,
     pub(crate) streams: usize,
+    pub(crate) watches: usize,
     pub(crate) sessions: usize,
     /// Distinct key files in the token file. Each needs its own cluster client.
     pub(crate) keys: usize,
@@ -43,7 +46,7 @@ pub(crate) struct TooFewFiles(usize);
 
 impl Limits {
     /// Divides a limit of `files` open file descriptors between connections, the keys' clients,
-    /// streams and sessions.
+    /// streams, sessions and watches.
     pub(crate) fn from_file_limit(files: usize, has_tokens: bool) -> Result<Self, TooFewFiles> {
         if files < FILES_MIN {
             return Err(TooFewFiles(files));
@@ -57,16 +60,19 @@ impl Limits {
             1
         };
 
-        // Streams and sessions split the rest. Each needs a client, and a stream also needs a
-        // connection.
-        let half = (files - connections - keys * FILES_PER_CLIENT) / 2;
+        // Streams and sessions split most of the rest. Each needs a client, and a stream also needs
+        // a connection. A watch needs only the connection, so it makes do with what they leave.
+        let rest = files - connections - keys * FILES_PER_CLIENT;
+        let half = (rest - rest / 8) / 2;
         let streams = (half / (FILES_PER_CLIENT + 1)).min(PER_RESOURCE_MAX);
         let sessions = (half / FILES_PER_CLIENT).min(PER_RESOURCE_MAX);
+        let watches = (rest - streams - (streams + sessions) * FILES_PER_CLIENT).min(WATCHES_MAX);
 
         Ok(Self {
             connections,
             calls: connections / 2,
             streams,
+            watches,
             sessions,
             keys,
         })
@@ -212,6 +218,7 @@ mod tests {
                 connections,
                 calls,
                 streams,
+                watches,
                 sessions,
                 keys,
             } = Limits::from_file_limit(files, has_tokens).unwrap();
@@ -219,6 +226,7 @@ mod tests {
                 FILES_RESERVED
                     + connections
                     + streams
+                    + watches
                     + (streams + sessions + keys) * FILES_PER_CLIENT
                     <= files
             );

@@ -96,6 +96,11 @@ fn paths(codec: &Codec, methods: &[MethodTypes<'_>]) -> Value {
             "responses": stream_responses(""),
         } },
         "/events": events_path(codec),
+        "/watch": { "post": watch_operation(json!({
+            "operationId": "postWatch",
+            "summary": "Follow the latest reply to a read",
+            "requestBody": request_body(codec),
+        })) },
         "/livez": health_path("getLiveness", "Whether this server responds"),
         "/readyz": health_path(
             "getReadiness",
@@ -121,6 +126,13 @@ fn paths(codec: &Codec, methods: &[MethodTypes<'_>]) -> Value {
         paths[format!("/call/{name}")] = json!({ "post": plain });
         paths[format!("/sessions/{{session}}/call/{name}")] =
             json!({ "parameters": session, "post": in_session });
+        if types.method.class() == Class::Read {
+            let mut watch = method_operation(types, "watches", &format!("watch.{name}"), "");
+            if let Some(body) = watch.get_mut("requestBody") {
+                body["required"] = false.into();
+            }
+            paths[format!("/watch/{name}")] = json!({ "post": watch_operation(watch) });
+        }
     }
     paths
 }
@@ -157,6 +169,25 @@ fn method_operation(types: &MethodTypes<'_>, tag: &str, id: &str, retry_scope: &
             "content": { "application/problem+json": { "schema": schema } },
         });
     }
+    operation
+}
+
+/// Turns the operation that makes a read into the one that follows it.
+fn watch_operation(mut operation: Value) -> Value {
+    let description = "A stream of server-sent events. `message` carries the latest result, or a \
+                       feed's next page. `failed` carries a method's error, or the page with which \
+                       a feed can't go on. `end` comes last and carries an End.";
+    let content = json!({ "text/event-stream": { "schema": { "type": "string" } } });
+    operation["responses"] = responses(
+        "200",
+        json!({ "description": description, "content": content }),
+    );
+    operation["parameters"] = json!([{
+        "name": "Last-Event-ID",
+        "in": "header",
+        "description": "The stream resumes after the event with this id",
+        "schema": { "type": "string" },
+    }]);
     operation
 }
 

@@ -1,3 +1,4 @@
+use bytes::Bytes;
 use hovercraft_runtime::client::{
     CallError, CallErrorKind, Class, ConnectError, ConnectErrorKind, Executed, LastError,
 };
@@ -6,6 +7,7 @@ use hyper::{Response, StatusCode};
 use serde_json::json;
 
 use crate::response::{Body, response};
+use crate::sse::encode_event;
 
 /// Limits `detail`, in bytes, because it may quote the request and isn't charged to any budget.
 const DETAIL_MAX: usize = 2048;
@@ -224,6 +226,18 @@ impl Problem {
             "executed": executed,
         });
         body.to_string()
+    }
+
+    /// Returns the event with which this ends a stream.
+    pub(crate) fn into_event(self) -> Bytes {
+        let reason = match self.status {
+            StatusCode::GONE => "expired",
+            StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => "lost",
+            _ => "refused",
+        };
+        let detail = format!("{}: {}", self.title, self.detail);
+        let data = json!({ "reason": reason, "detail": detail });
+        encode_event("end", None, data.to_string().as_bytes()).into()
     }
 
     pub(crate) fn into_response(self) -> Response<Body> {

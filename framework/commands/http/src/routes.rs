@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use crate::call::{Budget, Call, idempotency_key};
 use crate::caller::Caller;
 use crate::connections::Connection;
-use crate::events::{self, query_parameter};
+use crate::events::{self, Origin, query_parameter, query_words};
 use crate::health::Readiness;
 use crate::limits::Slot;
 use crate::problem::Problem;
@@ -31,6 +31,7 @@ use crate::session::{Lifetime, Session};
 use crate::sessions::Sessions;
 use crate::sse::{COMMENT, encode_event, event_data};
 use crate::state::State;
+use crate::watch::{Subject, Watch};
 
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
 /// The expiry times that a caller may choose, in seconds. Every cluster allows the maximum.
@@ -219,6 +220,13 @@ impl AuthenticatedRequest<'_> {
                 })?;
                 self.open_stream(text.into()).await
             }
+            (_, ["watch", name @ ..]) if name.len() <= 1 => {
+                self.watch(name.first().copied(), body, None).await
+            }
+            (_, ["sessions", secret, "watch", name @ ..]) if name.len() <= 1 => {
+                let session = find_session(secret)?;
+                self.watch(name.first().copied(), body, Some(session)).await
+            }
             (&Method::GET, ["limits"]) => {
                 Ok(json_response(StatusCode::OK, &self.state.limits_report()))
             }
@@ -252,7 +260,10 @@ impl AuthenticatedRequest<'_> {
                 "pass the arguments as a JSON object in the body, not in the query",
             ));
         }
+        self.method_named(name)
+    }
 
+    fn method_named(&self, name: &str) -> Result<&'static JsonMethod, Problem> {
         let app = self.state.app();
         let methods = app.codec().methods();
         methods.find(name).ok_or_else(|| {
@@ -331,8 +342,10 @@ impl AuthenticatedRequest<'_> {
             Arc::clone(self.state),
             self.caller.clone(),
             COMMENT,
-            reader,
-            None,
+            Origin::Session {
+                reader,
+                _guard: None,
+            },
         ))
     }
 
@@ -398,9 +411,58 @@ impl AuthenticatedRequest<'_> {
             Arc::clone(self.state),
             self.caller.clone(),
             reply_event,
-            reader,
-            Some(guard),
+            Origin::Session {
+                reader,
+                _guard: Some(guard),
+            },
         ))
+    }
+
+    /// Streams a read of the method `name`, or else of a whole request.
+    async fn watch(
+        &self,
+        name: Option<&str>,
+        body: Bytes,
+        session: Option<Arc<Session>>,
+    ) -> RouteResult {
+        let query = self.head.uri.query().unwrap_or_default();
+        let (method, text) = match (&self.head.method, name) {
+            (&Method::POST, None) => (None, body),
+            (&Method::POST, Some(name)) => (Some(self.find_method(name)?), body),
+            (&Method::GET, None) => {
+                let text = query_parameter(query, "request")
+                    .ok_or_else(|| Problem::invalid("pass the read to follow: /watch?request=…"))?;
+                (None, text.into())
+            }
+            (&Method::GET, Some(name)) => {
+                let method = self.method_named(name)?;
+                let words = query_words(query).ok_or_else(|| {
+                    Problem::invalid("write the query as percent-encoded UTF-8: ?name=value&…")
+                })?;
+                let text = method.parse_words(&words).map_err(Problem::invalid)?;
+                (Some(method), text.into())
+            }
+            _ => {
+                let detail = "this path accepts only GET, POST";
+                return Err(Problem::wrong_method("GET, POST", detail));
+            }
+        };
+
+        let last_id = (self.head.headers.get("last-event-id"))
+            .map(|value| value.to_str().unwrap_or("?"))
+            .filter(|id| !id.is_empty());
+        let subject = Subject::parse(self.budget(), method, text, last_id)?;
+        let slot = self.state.quotas().watches.acquire(self.caller.key(), 1)?;
+        // Switch to the watch limit now, so that streams that are slow to open can't delay calls.
+        self.connection.become_stream(Arc::new(slot));
+
+        let opened = Watch::open(self.state, &self.caller, session, subject, last_id).await;
+        let mut response = opened.map_or_else(Problem::into_response, |(first, watch)| {
+            let (state, caller) = (Arc::clone(self.state), self.caller.clone());
+            events::stream(state, caller, first, Origin::Watch(watch))
+        });
+        (response.headers_mut()).insert(header::CONNECTION, HeaderValue::from_static("close"));
+        Ok(response)
     }
 
     fn last_event_id(&self) -> Result<Option<u64>, Problem> {

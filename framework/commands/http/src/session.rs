@@ -272,14 +272,14 @@ impl Session {
     /// Buffers an event, or the reason it couldn't be decoded, and returns the encoded size.
     fn buffer_event(&self, number: u64, text: Result<Bytes, String>) -> usize {
         let event = match text {
-            Ok(text) => encode_event("message", Some(number), &text),
+            Ok(text) => encode_event("message", Some(&number), &text),
             Err(reason) => {
                 tracing::warn!(
                     number,
                     reason,
                     "this binary cannot decode an event from the service"
                 );
-                encode_event("unreadable", Some(number), reason.as_bytes())
+                encode_event("unreadable", Some(&number), reason.as_bytes())
             }
         };
 

@@ -1,5 +1,7 @@
 //! Encoding of server-sent events.
 
+use std::fmt::Display;
+
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
 use hovercraft_commands::audit::hex;
@@ -26,10 +28,10 @@ fn text_or_hex(bytes: Bytes) -> Bytes {
 }
 
 /// Encodes a server-sent event. Each line of `data` becomes one `data:` field.
-pub(crate) fn encode_event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_event(name: &str, id: Option<&dyn Display>, data: &[u8]) -> Vec<u8> {
     let mut text = format!("event: {name}\n").into_bytes();
     // Enough for the id and one line, so that a large event is only allocated once.
-    text.reserve(data.len() + 40);
+    text.reserve(data.len() + 64);
 
     if let Some(id) = id {
         text.extend_from_slice(format!("id: {id}\n").as_bytes());
@@ -67,7 +69,7 @@ mod tests {
             b"event: reply\ndata: 3\n\n"
         );
         assert_eq!(
-            encode_event("message", Some(7), b"a\nb"),
+            encode_event("message", Some(&7), b"a\nb"),
             b"event: message\nid: 7\ndata: a\ndata: b\n\n"
         );
     }

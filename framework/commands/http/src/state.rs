@@ -20,12 +20,14 @@ use crate::problem::Problem;
 use crate::sites::Sites;
 use crate::sync::lock;
 use crate::tokens::Tokens;
+use crate::watch::SharedReads;
 
 #[derive(Debug)]
 pub(crate) struct Quotas {
     pub(crate) connections: Arc<Connections>,
     pub(crate) calls: Arc<Slots>,
     pub(crate) streams: Arc<Slots>,
+    pub(crate) watches: Arc<Slots>,
     pub(crate) sessions: Arc<Slots>,
     pub(crate) bodies: Arc<Slots>,
     pub(crate) backlogs: Arc<Backlogs>,
@@ -38,6 +40,7 @@ pub(crate) struct State {
     tokens: Option<Mutex<Tokens>>,
     shared_clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
     quotas: Quotas,
+    shared_reads: SharedReads,
     openapi_json: OnceLock<Bytes>,
     subscribe_to_shutdown: watch::Sender<bool>,
 }
@@ -54,6 +57,7 @@ impl State {
             connections: Connections::new(limits.connections),
             calls: Slots::new("calls in flight", limits.calls),
             streams: Slots::new("streams", limits.streams),
+            watches: Slots::new("watches", limits.watches),
             sessions: Slots::new("sessions", limits.sessions),
             bodies: Slots::new("bytes of bodies", BODY_BYTES_MAX),
             backlogs: Backlogs::new(MESSAGE_BYTES_MAX),
@@ -64,6 +68,7 @@ impl State {
             sites,
             tokens: tokens.map(Mutex::new),
             shared_clients: Mutex::default(),
+            shared_reads: SharedReads::default(),
             quotas,
             openapi_json: OnceLock::new(),
             subscribe_to_shutdown: watch::Sender::new(false),
@@ -80,6 +85,10 @@ impl State {
 
     pub(crate) const fn quotas(&self) -> &Quotas {
         &self.quotas
+    }
+
+    pub(crate) const fn shared_reads(&self) -> &SharedReads {
+        &self.shared_reads
     }
 
     pub(crate) fn one_caller_per_key(&self) -> Vec<Caller> {
@@ -157,6 +166,7 @@ impl State {
             connections,
             calls,
             streams,
+            watches,
             sessions,
             bodies,
             backlogs,
@@ -165,6 +175,7 @@ impl State {
             "connections": connections.report(),
             "calls": calls.report(),
             "streams": streams.report(),
+            "watches": watches.report(),
             "sessions": sessions.report(),
             "body_bytes": bodies.report(),
             "message_bytes": backlogs.report(),

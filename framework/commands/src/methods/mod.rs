@@ -32,6 +32,7 @@ pub struct JsonMethod {
     arguments_shape: Option<ShapeId>,
     value_shape: ShapeId,
     error_shape: Option<ShapeId>,
+    cursor: Option<&'static str>,
     signature: String,
 }
 
@@ -108,8 +109,15 @@ impl JsonMethod {
             None => format!(" -> {value}"),
         };
 
+        let is_cursor = |it: &&Argument| request.format_type(it.shape) == "Cursor";
+        let cursor = match arguments.iter().filter(is_cursor).collect::<Vec<_>>()[..] {
+            [cursor] if is_page(reply, value_shape) => Some(cursor.name),
+            _ => None,
+        };
+
         Some(Self {
             declared,
+            cursor,
             arguments,
             arguments_shape: contents_of(request, newest.variant),
             value_shape,
@@ -155,6 +163,11 @@ impl JsonMethod {
     /// Returns the type of [`Outcome::Error`] in the reply's schema, if the method can fail.
     pub fn error_shape(&self) -> Option<ShapeId> {
         self.error_shape
+    }
+
+    /// Returns the name of the cursor's argument, if the method returns the page of a feed after it.
+    pub fn cursor_argument(&self) -> Option<&'static str> {
+        self.cursor
     }
 
     /// Returns the JSON request for `arguments`, which are a JSON object or empty.
@@ -209,7 +222,7 @@ impl JsonMethod {
 
     /// Converts words from a command line, such as `bolt` and `count=3`, to a JSON object. Words
     /// without a name go to the remaining arguments, in order.
-    pub(crate) fn parse_words(&self, words: &[String]) -> Result<String, String> {
+    pub fn parse_words(&self, words: &[String]) -> Result<String, String> {
         let mut members = Vec::new();
         let mut unnamed = Vec::new();
         for word in words {
@@ -330,6 +343,12 @@ fn fields_of<'a>(request: &'a Schema, form: &Form) -> &'a [Field] {
         Some(Shape::Struct(_, fields)) => fields,
         _ => &[],
     }
+}
+
+/// A service may have a `Page` of its own, so this goes by the variants.
+fn is_page(schema: &Schema, id: ShapeId) -> bool {
+    let names = schema.variants(id).iter().map(|it| it.names.first());
+    names.eq(["Events", "Trimmed", "Diverged"])
 }
 
 /// Returns whether every value of the type, apart from `None`, is a JSON string.

@@ -1,16 +1,16 @@
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::Stream;
 use hovercraft_runtime::client::CallError;
-use tokio::runtime::Handle;
 
 use super::cursor::Cursor;
 use super::page::Page;
 use super::pager::{Action, Batch, FeedError, IntoPage, Pager, Start, page_of};
+use crate::pause;
 
 type PendingRead<T> = Pin<Box<dyn Future<Output = Result<Page<T>, FeedError>> + Send>>;
 
@@ -68,10 +68,7 @@ impl<T> AsyncConsumer<T> {
         let start_read = move |delay: Duration, after: Cursor| -> PendingRead<T> {
             let call = read(&client, after);
             Box::pin(async move {
-                // Even a zero-length sleep would wait for the timer's next tick.
-                if !delay.is_zero() {
-                    sleep(delay).await;
-                }
+                pause::sleep(delay).await;
                 page_of(call.await)
             })
         };
@@ -80,6 +77,12 @@ impl<T> AsyncConsumer<T> {
             pager: Pager::new(start),
             read: None,
         }
+    }
+
+    /// Like [`Consumer::waiting`](super::Consumer::waiting).
+    pub fn waiting(mut self) -> Self {
+        self.pager.wait();
+        self
     }
 
     /// Sets the delay between reads once the consumer has caught up. Defaults to 100 ms.
@@ -119,38 +122,34 @@ impl<T> AsyncConsumer<T> {
     }
 }
 
-/// Sleeps on the runtime that polls it. A tokio timer stays with its first runtime, so it would
-/// hang or panic if the consumer moved on from one that has stopped.
-async fn sleep(delay: Duration) {
-    let mut timer = pin!(tokio::time::sleep(delay));
-    let mut runtime = Handle::current().id();
-    poll_fn(|context| {
-        let current = Handle::current().id();
-        if std::mem::replace(&mut runtime, current) != current {
-            let deadline = timer.deadline();
-            timer.set(tokio::time::sleep_until(deadline));
-        }
-        timer.as_mut().poll(context)
-    })
-    .await;
-}
-
 impl<T> Stream for AsyncConsumer<T> {
     type Item = Result<Batch<T>, FeedError>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
+        match this.pager.waiter().cloned() {
+            Some(waiter) => waiter.scope(|| this.poll_batch(context)),
+            None => this.poll_batch(context),
+        }
+    }
+}
+
+impl<T> AsyncConsumer<T> {
+    fn poll_batch(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Batch<T>, FeedError>>> {
         loop {
-            if let Some(read) = &mut this.read {
+            if let Some(read) = &mut self.read {
                 let page = ready!(read.as_mut().poll(context));
-                this.read = None;
-                if let Some(item) = this.pager.handle_read(page) {
+                self.read = None;
+                if let Some(item) = self.pager.handle_read(page) {
                     return Poll::Ready(Some(item));
                 }
             }
 
-            match this.pager.next_action() {
-                Action::Read { delay, after } => this.read = Some((this.start_read)(delay, after)),
+            match self.pager.next_action() {
+                Action::Read { delay, after } => self.read = Some((self.start_read)(delay, after)),
                 Action::End => return Poll::Ready(None),
             }
         }

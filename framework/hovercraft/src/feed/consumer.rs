@@ -1,10 +1,11 @@
+use std::fmt;
 use std::time::Duration;
-use std::{fmt, thread};
 
 use hovercraft_runtime::client::CallError;
 
 use super::cursor::Cursor;
 use super::pager::{Action, Batch, FeedError, IntoPage, Pager, Start, page_of};
+use crate::pause;
 
 /// A blocking iterator over the events in a feed, which it reads through the client `C`.
 ///
@@ -74,6 +75,16 @@ impl<C, F> Consumer<C, F> {
         }
     }
 
+    /// Has a node hold each read until there are events, so that they arrive at once.
+    ///
+    /// An idle consumer then makes one read per second. The [poll interval](Self::poll_interval)
+    /// only applies where no node can hold the read, such as behind a gateway. On a
+    /// [`Harness`](crate::testing::Harness), `next` returns `None` instead of waiting.
+    pub fn waiting(mut self) -> Self {
+        self.pager.wait();
+        self
+    }
+
     /// Sets the delay between reads once the consumer has caught up. Defaults to 100 ms.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.pager.set_poll_interval(interval);
@@ -120,14 +131,14 @@ where
 {
     type Item = Result<Batch<P::Event>, FeedError>;
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "a feed is polled, so there is no event to wait for"
-    )]
     fn next(&mut self) -> Option<Self::Item> {
         while let Action::Read { delay, after } = self.pager.next_action() {
-            thread::sleep(delay);
-            let page = page_of((self.read)(&mut self.client, after));
+            pause::block(delay);
+            let mut read = || (self.read)(&mut self.client, after);
+            let page = page_of(match self.pager.waiter() {
+                Some(waiter) => waiter.scope(read),
+                None => read(),
+            });
             if let Some(item) = self.pager.handle_read(page) {
                 return Some(item);
             }

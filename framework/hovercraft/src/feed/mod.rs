@@ -5,7 +5,8 @@
 //! only if the write that pushed it took effect.
 //!
 //! To expose a feed, add a read that takes a [`Cursor`] and returns a [`Page`]. A [`Consumer`], or
-//! an `AsyncConsumer` with the `tokio` feature, then polls that method. See
+//! an `AsyncConsumer` with the `tokio` feature, then calls that method, and can
+//! [wait](Consumer::waiting) for events. See
 //! `docs/guide/feeds.md` for recipes.
 //!
 //! # Examples

@@ -3,14 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_runtime::client::CallError;
+use hovercraft_runtime::client::{CallError, Waited, Waiter};
 
 use super::cursor::Cursor;
 use super::page::{Entry, Page};
+use crate::pause;
 
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Where a consumer starts, and what it does if its cursor is no longer valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -135,6 +134,10 @@ pub(super) struct Pager {
     start: Start,
     poll_interval: Duration,
     stops_at_head: bool,
+    /// Set if reads should wait for events.
+    waiter: Option<Waiter>,
+    /// The pause at the head, if the last read has waited.
+    pause: Option<Duration>,
     cursor: Cursor,
     state: State,
 }
@@ -169,6 +172,8 @@ impl Pager {
             start,
             poll_interval: DEFAULT_POLL_INTERVAL,
             stops_at_head: false,
+            waiter: None,
+            pause: None,
             cursor,
             state: State::Behind,
         }
@@ -180,6 +185,15 @@ impl Pager {
 
     pub(super) fn stop_at_head(&mut self) {
         self.stops_at_head = true;
+    }
+
+    pub(super) fn wait(&mut self) {
+        self.waiter = Some(Waiter::series());
+    }
+
+    /// Reads must be made in the scope of this.
+    pub(super) fn waiter(&self) -> Option<&Waiter> {
+        self.waiter.as_ref()
     }
 
     pub(super) fn cursor(&self) -> Cursor {
@@ -194,7 +208,7 @@ impl Pager {
     pub(super) fn next_action(&mut self) -> Action {
         let delay = match self.state {
             State::Behind => Duration::ZERO,
-            State::AtHead => self.poll_interval,
+            State::AtHead => self.pause.unwrap_or(self.poll_interval),
             State::Failed { backoff } => backoff,
             State::JustReachedHead => {
                 self.state = State::AtHead;
@@ -215,12 +229,17 @@ impl Pager {
     ) -> Option<Result<Batch<T>, FeedError>> {
         let item = page.and_then(|page| self.handle_page(page));
 
+        let waited = self.waiter.as_ref().map_or(Waited::No, Waiter::take_waited);
+        let has_news = matches!(item, Ok(Some(_)));
+        self.pause = (waited != Waited::No).then(|| waited.pause(has_news));
         if item.is_err() {
-            let backoff = match self.state {
-                State::Failed { backoff } => BACKOFF_MAX.min(2 * backoff),
-                _ => BACKOFF_MIN,
-            };
+            let backoff = pause::backoff(match self.state {
+                State::Failed { backoff } => Some(backoff),
+                _ => None,
+            });
             self.state = State::Failed { backoff };
+        } else if waited == Waited::InVain && !has_news && self.state == State::AtHead {
+            self.state = State::JustReachedHead;
         }
         item.transpose()
     }

@@ -23,6 +23,7 @@ use hovercraft_core::service::{Descriptor, Machine};
 use hovercraft_core::{
     Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime,
 };
+use hovercraft_runtime::client::Waiter;
 use r2p2::Address;
 use r2p2::wire::{self, Header, MessageType, Packet, ReplyStatus, SessionTerms};
 
@@ -177,6 +178,10 @@ impl Replica {
     /// Executes a request after the checks that a client and a leader would make, and returns the
     /// reply's body.
     pub(super) fn call(&mut self, session: Session, body: Bytes) -> Result<Bytes, CallError> {
+        if let Some(waiter) = Waiter::current() {
+            waiter.record_in_vain();
+        }
+
         let limit = self.applier.settings().request_max;
         if body.len() > limit {
             return Err(SubmitError::TooLarge {

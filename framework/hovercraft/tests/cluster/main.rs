@@ -19,6 +19,8 @@ mod rollback;
 mod signatures;
 mod slow_reads;
 mod start_errors;
+#[cfg(not(loom))]
+mod subscriptions;
 mod supervision;
 #[cfg(not(loom))]
 mod tasks;

@@ -2,7 +2,9 @@ use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::wire::Mark;
 
+use super::waits::{WaitReport, WaitState};
 use crate::log::entry::RequestHead;
+use crate::service::wakes::Recording;
 
 /// A linearizable read without a log entry, whose read index the applier has reached.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,6 +25,8 @@ pub struct DirectRead {
     ///
     /// `None` if the entry at the read index is newer than the read.
     pub leader_time: Option<Instant>,
+    /// Set if the read waits for news.
+    pub wait: Option<Box<WaitState>>,
 }
 
 impl DirectRead {
@@ -30,6 +34,10 @@ impl DirectRead {
     /// Only such a read may be refused.
     pub fn has_entry(&self) -> bool {
         self.number == 0
+    }
+
+    pub(super) fn recording(&self) -> Option<Recording> {
+        self.wait.as_deref().map(WaitState::recording)
     }
 
     /// Whether the session expiry at `due` must be processed before this read.
@@ -51,17 +59,23 @@ pub struct ExecutedReads {
     pub last: u64,
     /// Time-dependent reads that must be retried after a new entry.
     pub postponed: Vec<DirectRead>,
+    pub(crate) waits: Option<Box<WaitReport>>,
 }
 
 impl ExecutedReads {
     /// Whether the report can't wait for the node's next input.
     pub fn is_urgent(&self) -> bool {
-        !self.postponed.is_empty()
+        !self.postponed.is_empty() || self.waits.is_some()
     }
 
     /// Merges a later report into this one.
     pub fn merge(&mut self, later: Self) {
         self.last = self.last.max(later.last);
         self.postponed.extend(later.postponed);
+        if let Some(later) = later.waits {
+            let waits = self.waits.get_or_insert_default();
+            waits.events.extend(later.events);
+            waits.busy += later.busy;
+        }
     }
 }

@@ -18,8 +18,8 @@ pub enum Effect {
     Wrote,
     /// A read was executed, or has become a [slow read](super::SlowRead).
     Queried,
-    /// A time-dependent direct read must be retried after a new entry, or a direct or local read
-    /// is waiting for a view.
+    /// A time-dependent direct read must be retried after a new entry, or a read is waiting for a
+    /// view or for news.
     ReadPostponed,
     /// The read is assigned to another node, or this node has withdrawn it.
     ReadElsewhere,
@@ -62,6 +62,8 @@ r2p2::counters! {
     reads_executed,
     /// Reads executed by another node.
     reads_assigned_elsewhere,
+    /// Times a waiting read ran without finding news, and was held.
+    reads_held,
     /// Local reads executed, including those for the service's metrics.
     local_reads_executed,
     /// Times the service panicked while collecting its metrics, or produced invalid ones.

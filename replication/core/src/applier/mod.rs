@@ -14,6 +14,7 @@ mod containment;
 pub(crate) mod digests;
 mod direct_read;
 mod effect;
+mod event_writer;
 mod failure;
 mod fingerprint;
 pub(crate) mod frozen;
@@ -34,6 +35,7 @@ mod slow_reads;
 mod tests;
 mod timer_run;
 mod unacknowledged;
+mod waits;
 mod work;
 
 use std::io::Read;
@@ -42,7 +44,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::wire::{ClientKey, ReplyStatus, Session};
-use r2p2::{Address, Handle};
+use r2p2::{Address, Handle, Instant};
 
 use crate::Format;
 pub use crate::applier::digests::{FieldDigest, StateDigest};
@@ -56,6 +58,7 @@ use crate::reasons::{SKIPPED, WRITE_FAILED};
 pub use crate::restore::RestoreError;
 pub use crate::service::events::{MESSAGE_BYTES_MAX, message_bytes_max};
 use crate::service::table::{Meter, scope};
+use crate::service::wakes::{self, Recording};
 use crate::service::{
     Caller, Descriptor, Machine, QueryContext, Reply, Rules, SnapshotView, Timers, ViewOffer,
     time_use,
@@ -81,7 +84,7 @@ pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply
 use pipeline::Pipeline;
 pub use queue::{Completion, Overlap, Queued, Step, Tag, WorkQueue};
 pub use r2p2::wire::MESSAGE_COST;
-use reader::{Finished, Reader};
+use reader::{Finished, ReadResult, Reader};
 pub use replicated::ApplyReport;
 use replicated::{EntryContext, Replicated};
 use reply_writer::{NatRedirect, ReplyWriter, Response};
@@ -90,8 +93,11 @@ pub(crate) use running_reads::{MethodTag, QueuedRead, ReadName};
 use scheduler::{BorrowedApplier, NextAction, Plan, Retired, Route, Scheduler, Started};
 pub use scheduler::{Job, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
+pub(crate) use slow_reads::WAITING_MAX as WAITS_FOR_VIEWS_MAX;
 pub use slow_reads::{SlowRead, VIEWS_PER_WORKER};
 pub use timer_run::TimerRun;
+pub use waits::WaitState;
+pub(crate) use waits::{Held, WAIT_MAX, WaitEvent, WaitReport};
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
 /// Sends a packet. The driver must [`stamp`](r2p2::wire::stamp) each packet as it leaves.
@@ -123,6 +129,8 @@ pub struct Applier {
     /// Bounded by the node, which limits the local reads in flight.
     local_replies: Vec<LocalReply>,
     executed_reads: Option<ExecutedReads>,
+    /// The log time until which the node may be holding reads.
+    reports_changes_until: Instant,
     counters: ApplierCounters,
     calls: Calls,
     table_destination: Destination,
@@ -168,6 +176,7 @@ impl Applier {
             digest: None,
             local_replies: Vec::new(),
             executed_reads: None,
+            reports_changes_until: Instant::ZERO,
             counters: ApplierCounters::default(),
             table_destination: Destination::Memory,
             is_cold: false,
@@ -275,9 +284,7 @@ impl Applier {
     ///   it.
     pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
         if let Work::Query(read) = &work {
-            // A read that has waited for a view comes back after later ones.
-            let executed = self.executed_reads.get_or_insert_default();
-            executed.last = executed.last.max(read.number);
+            self.report_executed(read);
         }
 
         // After a panic, the state is half modified or rests on a verdict that may never come, so
@@ -285,7 +292,11 @@ impl Applier {
         let is_stateless = |work: &Work| {
             matches!(
                 work,
-                Work::Reset | Work::Resume(..) | Work::Forwarders(_) | Work::Epoch(_)
+                Work::Reset
+                    | Work::Resume(..)
+                    | Work::Forwarders(_)
+                    | Work::Epoch(_)
+                    | Work::Packs { .. }
             )
         };
         if !self.health.is_healthy() && !is_stateless(&work) {
@@ -305,7 +316,7 @@ impl Applier {
             return Ok(self.count_effect(Effect::Halted));
         }
         // In a paused bundle, a failed call has no reply yet, and later ones may rest on it.
-        if work.is_optional() && self.has_failed_calls() {
+        if work.is_optional() && self.has_failed_calls() && !is_stateless(&work) {
             return Ok(self.count_effect(Effect::NoCachedReply));
         }
 
@@ -386,6 +397,11 @@ impl Applier {
                 self.reply_writer.set_nat_address(index, address);
                 Effect::Settings
             }
+            Work::Packs { client, key } => {
+                let sessions = self.replicated.sessions();
+                self.reply_writer.allow_packing(client, key, sessions);
+                Effect::Settings
+            }
             Work::Forwarders(forwarders) => {
                 self.reply_writer.set_forwarders(forwarders);
                 Effect::Settings
@@ -402,6 +418,17 @@ impl Applier {
                 panic!("the caller must handle work that needs a snapshot store: {work:?}")
             }
         })
+    }
+
+    #[inline]
+    fn report_executed(&mut self, read: &DirectRead) {
+        // A read that has waited for a view comes back after later ones.
+        let executed = self.executed_reads.get_or_insert_default();
+        executed.last = executed.last.max(read.number);
+        // The node holds the next waiting reads back until it knows.
+        if read.wait.is_some() {
+            self.wait_report();
+        }
     }
 
     fn compute_digest(&mut self, is_full: bool) {
@@ -575,6 +602,10 @@ impl Applier {
         // Sessions expire before the entry takes effect, so that a request which comes too late is
         // refused by every replica.
         let time = self.replicated.begin_entry(index, entry.time);
+        let reports_changes = time < self.reports_changes_until;
+        if reports_changes {
+            wakes::begin(Recording::Writes);
+        }
         let entry_context = EntryContext {
             index,
             time,
@@ -624,6 +655,9 @@ impl Applier {
             result = self.end_failed_entry(committed, send).map(|()| None);
         }
 
+        if reports_changes {
+            self.report_changes(index);
+        }
         self.reply_writer.set_redirect(None);
         self.table_growth += scope::growth() - growth_before;
         result
@@ -1401,6 +1435,9 @@ impl Applier {
         );
         let reply = self.reply_writer.cleared_reply();
         self.running_reads.enter(request);
+        if let Some(recording) = read.recording() {
+            wakes::begin(recording);
+        }
         let (offer, expiry) = time_use::observe(&mut context, |context| {
             run_query(
                 (self.replicated.service(), &self.calls),
@@ -1412,9 +1449,13 @@ impl Applier {
             )
         });
         self.running_reads.leave();
+        let keys = read.wait.is_some().then(wakes::finish);
         if let Some(offer) = offer {
             let effect = self.add_slow_read(offer, Reader::Client(read.clone()), (index, &context));
             return self.count_effect(effect);
+        }
+        if let Some(keys) = keys {
+            return self.answer_waiting_read(read.clone(), keys, expiry, send);
         }
         // Only executing the read shows whether its reply depends on the time.
         if guard!("read-with-stale-time", read.has_stale_reply(expiry)) {
@@ -1430,6 +1471,38 @@ impl Applier {
                 .send_reply(request, index, &mut self.counters, send);
         }
         self.count_effect(Effect::Queried)
+    }
+
+    /// Answers or holds a waiting read that has just run on this thread.
+    #[inline(never)]
+    fn answer_waiting_read(
+        &mut self,
+        read: DirectRead,
+        keys: wakes::Keys,
+        expiry: Option<Instant>,
+        send: &mut Transmit<'_>,
+    ) -> Effect {
+        let mut reply = Reply::new(0);
+        self.reply_writer.swap_reply(&mut reply);
+        let result = ReadResult {
+            index: self.applied(),
+            header: self.reply_writer.header_fields(),
+            reply: &mut reply,
+            panic: None,
+            expiry,
+            keys,
+            changed_at: self.replicated.changed_at(),
+        };
+        let (writer, counters) = (&mut self.reply_writer, &mut self.counters);
+        let finished = Reader::Client(read).answer(result, writer, counters, &mut self.calls, send);
+        self.reply_writer.swap_reply(&mut reply);
+
+        let effect = match finished {
+            Finished::Done => Effect::Queried,
+            _ => Effect::ReadPostponed,
+        };
+        self.report_finished(finished);
+        self.count_effect(effect)
     }
 
     /// Hands a time-dependent read back to the node, to retry after the next entry. Answering it by
@@ -1576,6 +1649,7 @@ impl Applier {
         }
         let finished = self.slow_reads.finish(
             read,
+            self.replicated.changed_at(),
             &mut self.reply_writer,
             &mut self.counters,
             &mut self.calls,
@@ -1588,6 +1662,12 @@ impl Applier {
         match finished {
             Finished::Done => {}
             Finished::Postponed(read) => _ = self.postpone(*read),
+            Finished::Held {
+                read,
+                index,
+                keys,
+                expiry,
+            } => self.hold(*read, index, keys, expiry),
             Finished::Local(reply) => self.local_replies.push(reply),
         }
     }
@@ -1738,7 +1818,7 @@ impl Applier {
 
         match work {
             Work::Query(read) if started.is_some() => {
-                self.executed_reads.get_or_insert_default().last = read.number;
+                self.report_executed(&read);
                 self.count_effect(Effect::Queried);
             }
             Work::LocalRead { .. } if started.is_some() => {
@@ -1842,6 +1922,7 @@ impl Applier {
         })?;
 
         self.drop_waiting_reads(Unavailable::Restoring);
+        self.report_new_state();
         let recount_tables = stream::recounter(&tables, &self.table_destination);
         // The node only takes a checkpoint once the tables have grown, so restored ones have to
         // count as growth.

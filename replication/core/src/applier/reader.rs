@@ -6,9 +6,11 @@ use r2p2::{Address, Instant};
 
 use super::calls::Calls;
 use super::reply_writer::{self, HeaderFields, ReplyWriter, Response};
+use super::waits::Verdict;
 use super::{ApplierCounters, Committed, DirectRead, LocalReadId, LocalReply, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
+use crate::service::wakes::{Keys, Recording};
 use crate::service::{Caller, Reply};
 
 /// A read, by who gets its reply.
@@ -27,12 +29,22 @@ pub(super) struct ReadResult<'a> {
     pub(super) panic: Option<String>,
     /// The log time at which a time-dependent reply expires.
     pub(super) expiry: Option<Instant>,
+    /// What a waiting read has named.
+    pub(super) keys: Keys,
+    /// The last entry that may have changed the service's state.
+    pub(super) changed_at: LogIndex,
 }
 
 /// The remaining work for a finished read.
 pub(super) enum Finished {
     Done,
     Postponed(Box<DirectRead>),
+    Held {
+        read: Box<DirectRead>,
+        index: LogIndex,
+        keys: Vec<u64>,
+        expiry: Option<Instant>,
+    },
     Local(LocalReply),
 }
 
@@ -49,6 +61,7 @@ impl Reader {
             mark: operation.entry.mark,
             number: 0,
             leader_time: None,
+            wait: None,
         })
     }
 
@@ -57,6 +70,10 @@ impl Reader {
             Self::Client(read) => Some(read),
             Self::Local(..) => None,
         }
+    }
+
+    pub(super) fn recording(&self) -> Option<Recording> {
+        self.remote()?.recording()
     }
 
     pub(super) fn body(&self) -> &Bytes {
@@ -89,11 +106,31 @@ impl Reader {
             Self::Client(read) if reply.needs_log_entry() && !read.has_entry() => Finished::Done,
             Self::Client(read) => {
                 reply_writer::finish_reply(reply, counters);
+                let wait = read.wait.as_ref();
+                let wait = match wait.map(|it| it.judge(reply, result.keys, result.changed_at)) {
+                    Some(Verdict::Hold(keys)) => {
+                        return Finished::Held {
+                            read: Box::new(read),
+                            index: result.index,
+                            keys,
+                            expiry: result.expiry,
+                        };
+                    }
+                    Some(Verdict::Reply(wait)) => Some(wait),
+                    None => None,
+                };
+
                 calls.count_read_at(result.index, &read.body, read.request.key, reply);
                 let timing = Timing::of_response(read.received, read.mark);
                 let header = result.header.with_timing(Some(timing));
                 let response = Response::from_reply(result.index, reply);
-                reply_writer.send_as(header, &read.request, &response, counters, send);
+                let request = &read.request;
+                match wait {
+                    Some(wait) => {
+                        reply_writer.send_waited(header, request, (response, wait), counters, send)
+                    }
+                    None => reply_writer.send_as(header, request, &response, counters, send),
+                }
                 Finished::Done
             }
             Self::Local(id, body) => {

@@ -61,6 +61,9 @@ pub(super) struct Replicated {
     newest_format: Format,
     applied: LogIndex,
     numbering: Numbering,
+    /// The last entry that may have changed the service's state. A restore moves it up, so unlike
+    /// the rest, it may differ between replicas.
+    changed_at: LogIndex,
     is_in_bundle: bool,
     settings: Settings,
     /// 0 until a log entry has supplied the settings.
@@ -171,6 +174,7 @@ impl Replicated {
             newest_format: format,
             service,
             applied: 0,
+            changed_at: 0,
             numbering: Numbering::without_bundles(0, settings.timeline),
             is_in_bundle: false,
             sessions: SessionTable::new(settings.sessions),
@@ -192,6 +196,11 @@ impl Replicated {
     #[inline]
     pub(super) fn applied(&self) -> LogIndex {
         self.applied
+    }
+
+    #[inline]
+    pub(super) fn changed_at(&self) -> LogIndex {
+        self.changed_at
     }
 
     /// [Number](Numbering) of the last operation, which the service sees instead of the log index.
@@ -634,6 +643,7 @@ impl Replicated {
             } else {
                 Running::Unlimited(index)
             };
+            self.changed_at = index;
             let shown = self.beacon.as_deref().map(|it| (it, running, cause.name()));
             let mut context = Context::new(query_context, &mut self.effects);
             let run = || catch(|| callback(&mut *self.service, &mut context));
@@ -721,6 +731,7 @@ impl Replicated {
     ///
     /// Closes sessions that exceed the new limits or use a revoked key.
     pub(super) fn change_settings(&mut self, settings: Settings) -> Result<(), Panic> {
+        self.changed_at = self.applied + 1;
         let beacon = self.beacon.clone();
         let running = Running::Unlimited(self.applied + 1);
         let shown = beacon
@@ -871,6 +882,7 @@ impl Replicated {
         body: &Bytes,
         reply: &mut Reply,
     ) -> Result<(), Panic> {
+        self.changed_at = self.applied + 1;
         let mut context = Context::new(*context, &mut self.effects);
         catch(|| self.service.apply(body, &mut context, reply))
             .map_err(|message| Panic::caught(Cause::Write, message))
@@ -889,6 +901,7 @@ impl Replicated {
 
     /// Merges the events of a write that ran on a worker, and the one `wakeup` that it can move.
     pub(super) fn merge_effects(&mut self, wakeup: u64, effects: &mut Effects) {
+        self.changed_at = self.applied + 1;
         self.effects
             .timers
             .set_wakeup(wakeup, effects.timers.get(wakeup));
@@ -1187,6 +1200,7 @@ impl Replicated {
         } = sections;
 
         self.applied = applied;
+        self.changed_at = applied;
         self.sessions = sessions;
         self.clock = clock;
         self.numbering = numbering;

@@ -1,12 +1,12 @@
 use r2p2::Address;
 use r2p2::feedback::Outbox;
-use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::{Responses, SharedResponse};
 use r2p2::wire::{
-    ClientKey, Extensions, Feedback, MessageType, Policy, Pull, ReplyStatus, SEAL_LEN, Session,
-    Timing, write_drop_for, write_early_drop,
+    Extensions, Feedback, Pull, ReplyStatus, SEAL_LEN, Timing, Wait, write_drop_for,
+    write_early_drop,
 };
 
+use super::event_writer::EventWriter;
 use super::unacknowledged::Outgoing;
 use super::{ApplierConfig, ApplierCounters, Transmit};
 use crate::id::{ClusterId, LogIndex};
@@ -14,15 +14,15 @@ use crate::log::entry::{Bundling, RequestHead};
 use crate::log::settings::Settings;
 use crate::reasons::{REASON_EVICTED, REPLY_TOO_LARGE};
 use crate::service::Reply;
-use crate::session::{CachedReply, Remembered, Sender};
+use crate::session::{CachedReply, Remembered, Sender, SessionTable};
 
 const REPLY_FITS_MESSAGE: &str = "reply_max is at most what fits packets of packet_max bytes";
 
 #[derive(Debug)]
 pub(super) struct ReplyWriter {
-    packet_max: usize,
     header_fields: HeaderFields,
     responses: Responder,
+    events: EventWriter,
     feedback: Outbox,
     forwarders: Vec<Address>,
     nat_index: LogIndex,
@@ -74,6 +74,21 @@ impl HeaderFields {
             Some(self.cluster.0)
         } else {
             None
+        }
+    }
+
+    /// `request` must have a session.
+    #[inline(always)]
+    fn extensions_for(&self, request: &RequestHead, reply: &Response<'_>) -> Extensions {
+        Extensions {
+            session: request.session,
+            timing: self.timing,
+            entry_index: reply.index,
+            status: reply.status,
+            epoch: Some(self.epoch),
+            cluster: self.cluster(),
+            key: request.reply_key(),
+            ..Extensions::default()
         }
     }
 
@@ -167,7 +182,7 @@ impl ReplyWriter {
         );
 
         Self {
-            packet_max,
+            events: EventWriter::new(packet_max),
             header_fields: HeaderFields {
                 cluster: settings.cluster,
                 epoch,
@@ -272,6 +287,10 @@ impl ReplyWriter {
         &self.reply
     }
 
+    pub(super) fn swap_reply(&mut self, other: &mut Reply) {
+        std::mem::swap(&mut self.reply, other);
+    }
+
     #[inline]
     pub(super) fn cleared_reply(&mut self) -> &mut Reply {
         self.reply.clear();
@@ -360,43 +379,41 @@ impl ReplyWriter {
         }
     }
 
-    /// Sends an event or probe.
-    ///
-    /// An event without a body is sent as REPLY GONE.
+    /// Answers a waiting read, which is never part of a bundle.
+    pub(super) fn send_waited(
+        &mut self,
+        origin: HeaderFields,
+        request: &RequestHead,
+        (reply, wait): (Response<'_>, Wait),
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        let extensions = Extensions {
+            wait: Some(wait),
+            ..origin.extensions_for(request, &reply)
+        };
+        let body = if wait.seen.is_some() { &[] } else { reply.body };
+        let responses = &mut self.responses.individual;
+        let emit = &mut |packet| send(request.client, packet);
+        (responses.send(request.rid, extensions, body, emit)).expect(REPLY_FITS_MESSAGE);
+        counters.replies_sent += 1;
+        counters.replies_evicted = responses.evicted();
+    }
+
+    /// Sends an event or probe, at the latest on the next flush.
     pub(super) fn send_message(
-        &self,
+        &mut self,
         message: &Outgoing<'_>,
         client: Sender,
         send: &mut Transmit<'_>,
     ) {
         let to = self.responses.destination(client.address());
-        let status = match message.body {
-            Some(_) => None,
-            None => Some(ReplyStatus::ReplyGone),
-        };
-        let extensions = Extensions {
-            session: Some(Session {
-                client: message.client,
-                seq: message.number,
-                first_unacked: message.first_retained,
-            }),
-            entry_index: Some(message.index),
-            status,
-            cluster: self.header_fields.cluster(),
-            key: ClientKey::of_reply(client.key(), client.key_epoch()),
-            ..Extensions::default()
-        };
-        let head = MessageHead {
-            kind: MessageType::Event,
-            policy: Policy::Fixed,
-            rid: message.label,
-            extensions,
-        };
+        let cluster = self.header_fields.cluster();
+        self.events.send(message, (to, client), cluster, send);
+    }
 
-        let body = message.body.unwrap_or_default();
-        let head = head.with_digest(body, self.packet_max);
-        write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet))
-            .expect(REPLY_FITS_MESSAGE);
+    pub(super) fn allow_packing(&mut self, client: u64, key: u64, sessions: &SessionTable) {
+        self.events.allow_packing(client, key, sessions);
     }
 
     #[inline]
@@ -410,12 +427,15 @@ impl ReplyWriter {
     }
 
     pub(super) fn has_buffered_replies(&self) -> bool {
-        !self.responses.bundled.is_empty()
+        !self.responses.bundled.is_empty() || self.events.has_unsent()
     }
 
     #[inline]
     pub(super) fn flush_replies(&mut self, send: &mut Transmit<'_>) {
         self.responses.bundled.flush(send);
+        if self.events.has_unsent() {
+            self.events.flush(send);
+        }
     }
 
     pub(super) fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
@@ -461,16 +481,7 @@ fn respond(
             return false;
         }
         (None, None) => request.reply_extensions(),
-        (Some(_), status) => Extensions {
-            session: request.session,
-            timing: origin.timing,
-            entry_index: reply.index,
-            status,
-            epoch: Some(origin.epoch),
-            cluster: origin.cluster(),
-            key: request.reply_key(),
-            ..Extensions::default()
-        },
+        (Some(_), _) => origin.extensions_for(request, reply),
     };
     counters.replies_sent += 1;
 
@@ -556,7 +567,7 @@ mod tests {
         reply_writer.raise_epoch(4);
 
         let request = RequestHead {
-            session: Some(Session {
+            session: Some(r2p2::wire::Session {
                 client: 1,
                 seq: 1,
                 first_unacked: 1,

@@ -180,6 +180,11 @@ impl RunningReads {
         lock(&self.0.begun_on_views).retain(|begun| names.contains(begun));
     }
 
+    /// The number of reads that have a view or wait for one.
+    pub(crate) fn count_on_views(&self) -> usize {
+        lock(&self.0.on_views).len()
+    }
+
     pub(crate) fn set_abandoned(&self, name: ReadName, is_abandoned: bool) {
         let mut abandoned = lock(&self.0.abandoned);
         if is_abandoned {

@@ -23,6 +23,7 @@ use super::{
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
+use crate::service::wakes::{self, Keys};
 use crate::service::{
     Machine, QueryContext, ReadView, Reply, ShortRead, ViewOffer, ViewRefusal, time_use,
 };
@@ -31,7 +32,7 @@ use crate::service::{
 pub const VIEWS_PER_WORKER: usize = 4;
 /// Limits the reads that wait for a view. Local reads may exceed this, because the node limits
 /// them, and nobody would retransmit them.
-pub(super) const WAITING_MAX: usize = 256;
+pub(crate) const WAITING_MAX: usize = 256;
 
 /// A read and its view of the state, which any thread can [run](Self::run).
 pub struct SlowRead {
@@ -50,6 +51,7 @@ pub struct SlowRead {
     signal: Option<Signal>,
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
+    keys: Keys,
 }
 
 impl SlowRead {
@@ -72,9 +74,9 @@ impl SlowRead {
             self.shared.begin_on_view(ReadName::of(&read.request));
         }
         let query = |context: &_| catch(|| view(reader.body(), context, &mut self.reply)).err();
-        (self.panic, self.expiry) = show(self.signal.as_ref().map(Signal::borrow), || {
-            time_use::observe(&mut self.context, query)
-        });
+        let signal = self.signal.as_ref().map(Signal::borrow);
+        let run = || show(signal, || time_use::observe(&mut self.context, query));
+        ((self.panic, self.expiry), self.keys) = wakes::record(reader.recording(), run);
     }
 
     /// Whether the read was dropped, and so gets no reply.
@@ -227,6 +229,7 @@ impl SlowReads {
             reply: Reply::new(context.reply_max()),
             panic: None,
             expiry: None,
+            keys: Keys::default(),
         }));
         self.publish();
         has_started
@@ -275,6 +278,7 @@ impl SlowReads {
     pub(super) fn finish(
         &mut self,
         mut read: SlowRead,
+        changed_at: LogIndex,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
         calls: &mut Calls,
@@ -296,6 +300,8 @@ impl SlowReads {
             reply: &mut read.reply,
             panic: read.panic,
             expiry: read.expiry,
+            keys: read.keys,
+            changed_at,
         };
         reader.answer(result, reply_writer, counters, calls, send)
     }

@@ -283,6 +283,13 @@ pub enum Work {
     Quota(Quota),
     /// Send the reply for this entry to the client's NAT address.
     ReplyAt(LogIndex, Address),
+    /// Let the events of this session share packets, if `key` owns it.
+    Packs {
+        /// The session id.
+        client: u64,
+        /// The client key that has asked for it.
+        key: u64,
+    },
     /// Replace the gateways and routers that receive feedback.
     Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_digest`](super::Applier::take_digest).
@@ -327,13 +334,14 @@ pub enum Work {
 }
 
 impl Work {
-    /// Whether the work can be dropped, because it only sends packets that the client will ask for
-    /// again.
+    /// Whether the work can be dropped, because it only saves packets, or sends some that the
+    /// client will ask for again.
     pub const fn is_optional(&self) -> bool {
         matches!(
             self,
             Self::RetransmitReply { .. }
                 | Self::Pull { .. }
+                | Self::Packs { .. }
                 | Self::Probe { .. }
                 | Self::Retransmit { .. }
         )

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use r2p2::client::{
     Class, Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, KeyRefusal,
-    NewestEntry, Notification, Outcome, Probing, SubmitError, Target, Ticket,
+    NewestEntry, Notification, Outcome, Probing, SubmitError, Target, Ticket, Waiting,
 };
 use r2p2::{Address, Instant};
 
@@ -142,6 +142,18 @@ impl Endpoint {
     /// See [`Client::submit_ordered`].
     pub fn submit_ordered(&mut self, now: Instant, body: Bytes) -> Result<Ticket, SubmitError> {
         self.core.submit_ordered(now, body)
+    }
+
+    /// Submits a read that waits for news.
+    ///
+    /// See [`Client::submit_waiting`].
+    pub fn submit_waiting(
+        &mut self,
+        now: Instant,
+        body: Bytes,
+        waiting: Waiting,
+    ) -> Result<Ticket, SubmitError> {
+        self.core.submit_waiting(now, body, waiting)
     }
 
     /// Sends an admin request to one node.

@@ -139,6 +139,11 @@ impl Settings {
         self.service.format() > Format::FIRST
     }
 
+    /// Whether all members understand [`ReadQuery::awaits_commits`](crate::message::ReadQuery).
+    pub(crate) fn can_await_commits(&self) -> bool {
+        self.service.format() > Format::FIRST
+    }
+
     /// The session extension of the reply to `request`, which has opened session `client`.
     pub(crate) fn opened_session(&self, client: u64, request: Session) -> Session {
         let keeps_order = u64::from(self.keeps_order()) * Session::KEEPS_ORDER;

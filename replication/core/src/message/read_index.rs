@@ -34,6 +34,8 @@ pub struct ReadQuery {
     pub number: u64,
     /// Set if a read depends on the time, which requires a new entry.
     pub needs_entry: bool,
+    /// Set if the node may hold reads for a while, so that it needs to hear of each commit.
+    pub awaits_commits: bool,
 }
 
 /// Answers a [`ReadQuery`] and all earlier ones from the same process.
@@ -100,14 +102,15 @@ impl ReadAck {
     pub(super) fn emit(&self, to: &mut Writer) {
         to.u64(self.round.unwrap_or(0));
         to.u64(self.query.map_or(0, |query| query.number));
-        to.u8(self.query.is_some_and(|query| query.needs_entry).into());
+        let flags = |it: ReadQuery| u8::from(it.needs_entry) | u8::from(it.awaits_commits) << 1;
+        to.u8(self.query.map_or(0, flags));
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let round = nonzero(from.term_or_index()?);
         let number = nonzero(from.term_or_index()?);
-        let needs_entry = from.bool()?;
-        if needs_entry && number.is_none() {
+        let flags = from.u8()?;
+        if flags > 3 || (flags != 0 && number.is_none()) {
             return Err(MessageError::BadValue("flag"));
         }
 
@@ -115,7 +118,8 @@ impl ReadAck {
             round,
             query: number.map(|number| ReadQuery {
                 number,
-                needs_entry,
+                needs_entry: flags & 1 != 0,
+                awaits_commits: flags & 2 != 0,
             }),
         })
     }

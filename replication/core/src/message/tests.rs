@@ -541,6 +541,7 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
                 let query = query.map(|(number, needs_entry)| ReadQuery {
                     number,
                     needs_entry,
+                    awaits_commits: number % 2 == 0,
                 });
                 Message::ReadAck(ReadAck { round, query })
             }),

@@ -29,6 +29,7 @@ use crate::node::requests::reads::Reads;
 use crate::node::requests::refusals::RefusalLog;
 use crate::node::requests::retried_reads::RetriedReads;
 use crate::node::requests::stuck_reads::StuckReads;
+use crate::node::requests::waiting_reads::WaitingReads;
 use crate::node::roles::election::Election;
 use crate::node::roles::follower::Follower;
 use crate::node::roles::leader::Leader;
@@ -63,6 +64,7 @@ pub(super) struct Parts {
     pub(super) intake: Intake,
     pub(super) execution: Execution,
     pub(super) reads: Reads,
+    pub(super) waiting_reads: WaitingReads,
     pub(super) retried_reads: RetriedReads,
     pub(super) stuck_reads: StuckReads,
     pub(super) local_reads: LocalReads,
@@ -131,6 +133,7 @@ impl Parts {
             intake: Intake::new(now, config, classify),
             execution,
             reads: Reads::new(config),
+            waiting_reads: WaitingReads::default(),
             retried_reads: RetriedReads::default(),
             stuck_reads: StuckReads::new(config.me),
             local_reads: LocalReads::new(config, classify),
@@ -513,6 +516,7 @@ impl Parts {
             self.replica.queue(),
             self.transfer.queue(),
             self.reads.queue(),
+            self.waiting_reads.queue(),
             self.retried_reads.queue(),
             self.time.queue(),
         ]
@@ -549,6 +553,7 @@ impl Parts {
         self.bodies.check()?;
         self.execution.check(raft)?;
         self.reads.check()?;
+        self.waiting_reads.check()?;
         self.snapshots.check(raft)?;
         self.transfer.check()?;
         self.time.check(raft)

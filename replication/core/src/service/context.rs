@@ -20,6 +20,7 @@ use super::rollback::{
 use super::time_use::Observer;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
+use super::wakes;
 use super::wall_clock::{AgreedClock, UnixTime};
 use crate::Format;
 use crate::mixing::mix;
@@ -469,6 +470,19 @@ impl QueryContext {
     pub const fn is_operator(&self) -> bool {
         self.caller.is_operator
     }
+
+    /// Says that this read has no news until a write [wakes](Context::wake) `key`.
+    ///
+    /// If the client has called it through `waiting()`, the node holds the reply back, and runs the
+    /// read again when one of its keys is woken. After about a second it replies in any case, so a
+    /// missing `wake` only delays the news. A read that is called through `watch()` needs no keys,
+    /// but with them it runs again only for those, rather than after every write.
+    ///
+    /// Keys are equal if their encodings are, so `"ada"` matches a `String`, but `Some(7)` doesn't
+    /// match `7`. Call this on the read's own thread. In any other call, it does nothing.
+    pub fn wait_for<K: Serialize + ?Sized>(&self, key: &K) {
+        wakes::wait_for(key);
+    }
 }
 
 /// The context of a write, timer or other callback, which is identical on every node.
@@ -898,6 +912,14 @@ impl<'a, E> Context<'a, E> {
     fn save_timer(&mut self, id: u64) {
         let timer = self.effects.timers.save(id);
         self.effects.scratch.timer_log().push(timer);
+    }
+
+    /// Runs the reads that [wait for](QueryContext::wait_for) `key` again, after this call.
+    ///
+    /// It changes no state, so you can add it without a new version of the service.
+    #[inline]
+    pub fn wake<K: Serialize + ?Sized>(&self, key: &K) {
+        wakes::wake(key);
     }
 
     /// Sends an already encoded event to a client, for use in a

@@ -35,6 +35,8 @@ mod timeline;
 mod timers;
 mod typed;
 mod version;
+#[doc(hidden)]
+pub mod wakes;
 mod wall_clock;
 
 use std::io::Read;

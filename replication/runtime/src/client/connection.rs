@@ -21,10 +21,10 @@ use r2p2_seal::PacketProtector;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 use r2p2_udp::{Clock, Protected, Queues, Setup, SetupError, SocketOptions, Waker};
 
-use super::ConnectError;
 use super::key::ClientKey;
 use super::lasting_waker::LastingWaker;
 use super::network_changes::NetworkChanges;
+use super::{ConnectError, Waiter};
 use crate::metrics::telemetry::ClientTracer;
 
 const RECEIVE_BUDGET: usize = 256;
@@ -178,6 +178,14 @@ impl Connection {
     /// Queues an operation. Exactly one completion will carry the returned ticket.
     pub fn submit(&mut self, class: Class, body: Bytes) -> Result<Ticket, CallError> {
         self.submit_with(class, |core, now| Ok(core.submit(now, class, body)?))
+    }
+
+    /// Like [`submit`](Self::submit), for a read that waits for news.
+    pub fn submit_waiting(&mut self, body: Bytes, waiter: &Waiter) -> Result<Ticket, CallError> {
+        let waiting = waiter.next();
+        self.submit_with(Class::Read, |core, now| {
+            Ok(core.submit_waiting(now, body, waiting)?)
+        })
     }
 
     /// Like [`submit`](Self::submit), for a write that must follow the earlier ones from here.

@@ -27,6 +27,7 @@ mod key;
 mod lasting_waker;
 mod network_changes;
 mod pipelined;
+mod waiter;
 
 use bytes::Bytes;
 use hovercraft_core::service::{Interface, Service, check_key, encode_request, with_key};
@@ -40,6 +41,8 @@ pub use hovercraft_core::client::{CallError, CallErrorKind, Executed, LastError}
 pub use hovercraft_platform::fork::Origin;
 pub use pipelined::{Completion, PipelinedClient};
 pub use r2p2::client::{ActsFor, Class, ClientCounters, KeyRefusal, Notification, Ticket};
+#[doc(hidden)]
+pub use waiter::{Waited, Waiter};
 
 /// Encodes a request of `S` with an idempotency key. Fails if the key is invalid.
 pub fn encode_idempotent<S: Service>(key: &str, request: &S::Request) -> Result<Bytes, CallError> {

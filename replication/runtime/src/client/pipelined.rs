@@ -17,7 +17,7 @@ use r2p2_udp::Waker;
 use r2p2_udp::datapath::SocketCounters;
 
 use super::connection::Connection;
-use super::{ConnectError, decode_event, decode_reply, encode_idempotent};
+use super::{ConnectError, Waiter, decode_event, decode_reply, encode_idempotent};
 
 /// The result of a [`PipelinedClient`] operation. Every ticket gets exactly one.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,6 +111,11 @@ impl<S: Interface> PipelinedClient<S> {
                 let refusal = (CallErrorKind::QueueFull, reason);
                 self.connection.submit_ordered(body, known, refusal)
             }
+            _ if class == Class::Read
+                && let Some(waiter) = Waiter::current() =>
+            {
+                self.connection.submit_waiting(body, &waiter)
+            }
             _ => self.connection.submit(class, body),
         }
     }
@@ -139,31 +144,36 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// Waits for `ticket`, which must be the only operation in flight.
     pub(super) fn wait_for_reply(&mut self, ticket: Ticket) -> Result<S::Reply, CallError> {
-        let find_outcome = |completed: Vec<r2p2::client::Completion>| {
+        let find = |completed: Vec<r2p2::client::Completion>| {
             completed
                 .into_iter()
                 .find(|completion| completion.ticket == ticket)
-                .map(|completion| completion.outcome)
         };
 
         loop {
             // The endpoint times out operations itself, so this timeout is arbitrary.
             match self.connection.wait(Duration::from_secs(60)) {
                 Ok(completed) => {
-                    let Some(outcome) = find_outcome(completed) else {
+                    let Some(completion) = find(completed) else {
                         continue;
                     };
-                    return self.connection.result(outcome).and_then(decode_reply::<S>);
+                    if let Some(waiter) = Waiter::current() {
+                        waiter.record(self.now(), &completion);
+                    }
+                    return self
+                        .connection
+                        .result(completion.outcome)
+                        .and_then(decode_reply::<S>);
                 }
                 Err(error) => {
-                    let Some(outcome) = find_outcome(self.connection.cancel_and_collect([ticket]))
+                    let Some(completion) = find(self.connection.cancel_and_collect([ticket]))
                     else {
                         continue;
                     };
                     let reason = format!("the client's socket failed: {error}");
                     return self
                         .connection
-                        .result_of_cancelled(outcome, CallErrorKind::Cancelled, &reason)
+                        .result_of_cancelled(completion.outcome, CallErrorKind::Cancelled, &reason)
                         .and_then(decode_reply::<S>);
                 }
             }

@@ -28,6 +28,8 @@ pub struct DirectReads {
     received: Recent<QueryId, ReceivedQuery, REMEMBERED_MAX>,
     received_grants: VecDeque<Grant>,
     leadership: Leadership,
+    /// The terms that this process has led before. A waiting read may outlast them.
+    earlier_leaderships: VecDeque<Leadership>,
     last_dispatched: LogIndex,
 }
 
@@ -119,6 +121,7 @@ impl DirectReads {
             received: Recent::default(),
             received_grants: VecDeque::new(),
             leadership: Leadership::default(),
+            earlier_leaderships: VecDeque::new(),
             last_dispatched: 0,
         }
     }
@@ -241,10 +244,12 @@ impl DirectReads {
     /// Records an entry that this process proposed as leader of `term`.
     pub fn record_proposal(&mut self, now: Instant, index: LogIndex, term: Term) {
         if term != self.leadership.term {
-            self.leadership = Leadership {
+            let next = Leadership {
                 term,
                 ..Leadership::default()
             };
+            let earlier = std::mem::replace(&mut self.leadership, next);
+            push_bounded(&mut self.earlier_leaderships, earlier);
         }
         let proposal = Proposal {
             proposed_at: now,
@@ -287,7 +292,9 @@ impl DirectReads {
                 && *index <= self.last_dispatched
                 && (query.needs_entry || read.leader_time.is_some())
         };
-        let is_allowed = self.leadership.can_serve(read, self.last_dispatched)
+        let can_serve = |leadership: &Leadership| leadership.can_serve(read, self.last_dispatched);
+        let is_allowed = can_serve(&self.leadership)
+            || (read.wait.is_some() && self.earlier_leaderships.iter().any(can_serve))
             || self.received_grants.iter().rev().any(covers_read);
 
         let rule = "a direct read needs a read index confirmed after it arrived \

@@ -74,6 +74,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("small-windows", |o| o.limits.small_windows = false),
     feature("few-rids", |o| o.clients.few_rids = None),
     feature("ordered", |o| o.clients.ordered = false),
+    feature("waiting", |o| o.clients.waiting = None),
     feature("slow-steps", |o| o.processes.slow_steps = false),
     feature("outages", |o| o.partitions.outage = None),
     feature("tails", |o| o.partitions.tails = false),

@@ -24,6 +24,8 @@ pub struct ClientOptions {
     pub few_rids: Option<usize>,
     /// Clients with sessions keep their writes in order.
     pub ordered: bool,
+    /// For how long half of the reads in sessions wait for news, if they do.
+    pub waiting: Option<Duration>,
 }
 
 impl ClientOptions {
@@ -46,6 +48,9 @@ impl ClientOptions {
                 .chance("few rids", 0.25)
                 .then(|| *sampler.pick("rids", &[16, 32, 64])),
             ordered: sampler.chance("ordered", 0.25),
+            waiting: sampler
+                .chance("waiting", 0.3)
+                .then(|| sampler.micros("wait", 1_000..=30_000)),
         }
     }
 

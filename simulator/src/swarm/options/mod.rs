@@ -790,6 +790,7 @@ impl Options {
             ("small-windows", self.limits.small_windows),
             ("few-rids", self.clients.few_rids.is_some()),
             ("ordered", self.clients.ordered),
+            ("waiting", self.clients.waiting.is_some()),
             ("impatience", self.workload.impatience().is_some()),
             ("late-requests", self.workload.late_requests),
             ("slow-steps", self.processes.slow_steps),

@@ -3,6 +3,7 @@
 mod local_reads;
 mod order;
 mod sessions;
+mod subscriber;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use rand::rngs::SmallRng;
 use self::local_reads::LocalReader;
 use self::order::WriteOrder;
 use self::sessions::Sessions;
+use self::subscriber::Subscriber;
 use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, random_delay};
 use super::service::age::Age;
 use super::service::executed::{Logs, lock};
@@ -77,6 +79,8 @@ struct ClientWork {
     outstanding: BTreeMap<Ticket, Outstanding>,
     /// `None` unless its writes are ordered.
     order: Option<WriteOrder>,
+    /// `None` unless some of its reads wait for news.
+    subscriber: Option<Subscriber>,
 }
 
 struct Outstanding {
@@ -121,6 +125,9 @@ impl ClientWork {
             next_submit_at: Instant::ZERO,
             outstanding: BTreeMap::new(),
             order: (has_session && options.clients.ordered).then(WriteOrder::default),
+            subscriber: (options.clients.waiting)
+                .filter(|_| has_session)
+                .map(|wait| Subscriber::new(wait, stream(options.seed, "waits", number as u64))),
         }
     }
 
@@ -422,7 +429,7 @@ impl Workload {
             class => class,
         };
         // A client at its limits drops the operation.
-        _ = self.send(world, number, class, request, cancel_at);
+        _ = self.send(world, number, (class, true), request, cancel_at);
     }
 
     /// Submits a request for the steady-state check. Returns `false` if the client can't or mustn't
@@ -450,17 +457,18 @@ impl Workload {
             return Ok(false);
         };
 
-        let sent = self.send(world, number, class, request, Instant::FAR_FUTURE);
+        let sent = self.send(world, number, (class, false), request, Instant::FAR_FUTURE);
         world.client_mut(number).drive();
         sent.map(|()| true)
     }
 
-    /// Queues and records an operation, which is sent when the client is next driven.
+    /// Queues and records an operation, which is sent when the client is next driven. One that
+    /// measures how fast the cluster answers must not wait for news.
     fn send(
         &mut self,
         world: &mut World,
         number: usize,
-        class: Class,
+        (class, may_wait): (Class, bool),
         request: Bytes,
         cancel_at: Instant,
     ) -> Result<(), SubmitError> {
@@ -472,7 +480,10 @@ impl Workload {
         if is_ordered {
             world.client_mut(number).set_ordered();
         }
-        let ticket = world.client_mut(number).enqueue(class, request.clone())?;
+        let waiting = (client.subscriber.as_mut())
+            .filter(|_| class == Class::Read && may_wait)
+            .and_then(|subscriber| subscriber.next(&request));
+        let ticket = (world.client_mut(number)).enqueue_as(class, request.clone(), waiting)?;
 
         let pending = Outstanding {
             is_ordered,
@@ -557,6 +568,11 @@ impl Workload {
         if let Outcome::Ok(reply) = &completion.outcome {
             self.successful_replies += 1;
             client.state.last_reply = Some(reply.clone());
+            let operation = &self.operations[pending.operation_index];
+            if let Some(subscriber) = client.subscriber.as_mut().filter(|_| operation.is_read) {
+                let index = completion.entry_index.unwrap_or(0);
+                subscriber.record(operation.request.clone(), (index, reply.clone()));
+            }
         }
 
         let len = self.operations[pending.operation_index].request.len();

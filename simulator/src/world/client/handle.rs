@@ -6,6 +6,7 @@ use hovercraft_core::client::{
     Class, Completion, Endpoint, EndpointOutput, Notification, Receivers, Recipient, SubmitError,
     Ticket,
 };
+use r2p2::client::Waiting;
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
 use rand::RngExt;
@@ -76,11 +77,29 @@ impl<'a> ClientMut<'a> {
 
     /// Queues an operation. Nothing is sent until [`drive`](Self::drive).
     pub fn enqueue(&mut self, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.enqueue_as(class, body, None)
+    }
+
+    /// Submits a read that waits for news.
+    pub fn submit_waiting(&mut self, body: impl Into<Bytes>, waiting: Waiting) -> Ticket {
+        let submitted = self.enqueue_as(Class::Read, body.into(), Some(waiting));
+        self.drive();
+        submitted.expect("the client has not reached its limits")
+    }
+
+    pub(crate) fn enqueue_as(
+        &mut self,
+        class: Class,
+        body: Bytes,
+        waiting: Option<Waiting>,
+    ) -> Result<Ticket, SubmitError> {
         let client = self.number;
         let now = self.cx.now();
         let local = self.local_now();
         let host = self.clients.host_mut(client);
-        let ticket = if class == Class::Write && host.own_fate().is_ordered() {
+        let ticket = if let Some(waiting) = waiting {
+            (host.endpoint_mut()).submit_waiting(local, body.clone(), waiting)?
+        } else if class == Class::Write && host.own_fate().is_ordered() {
             host.endpoint_mut().submit_ordered(local, body.clone())?
         } else {
             host.endpoint_mut().submit(local, class, body.clone())?

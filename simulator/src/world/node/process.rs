@@ -894,6 +894,13 @@ impl Process {
                     reply,
                 });
             }
+            // Whether a watched read is held depends on when the state was last restored.
+            let is_watched = matches!(&work, Work::Query(DirectRead { wait: Some(wait), .. })
+                if wait.seen.is_some_and(|seen| seen.index > 0));
+            if is_watched {
+                drained.replies.extend(packets);
+                return true;
+            }
             if is_slow || is_withdrawn {
                 // The shadows would reply at another time, so they get the read only if it's part
                 // of the log.

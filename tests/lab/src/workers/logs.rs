@@ -231,6 +231,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                     None
                 };
                 let read = DirectRead {
+                    wait: None,
                     request: head,
                     body: body.clone(),
                     received: time,

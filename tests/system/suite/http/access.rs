@@ -172,15 +172,30 @@ fn a_token_gives_only_what_its_key_has() {
 
     let mut stream = server.begin(&head(reader, "GET /events?request=Get"), "").1;
     assert_eq!(stream.next().2, 2);
+    let watch = |token| server.begin(&head(token, "GET /watch?request=Get"), "").1;
+    let mut watches = [reader, bob].map(watch);
+    assert_eq!(watches.each_mut().map(|watch| watch.next().2), [2, 2]);
     replace(&path, &all, 0o644);
     assert_eq!(add(alice).0, 503, "other users can read the tokens");
     replace(&path, &format!("{bob} bob"), 0o600);
     assert_eq!((add(alice).0, add(bob).0), (401, 200));
     assert_eq!(stream.end(), "refused");
+    let [unlisted, listed] = &mut watches;
+    assert_eq!(
+        server.send(&head(bob, "POST /call"), r#"{"Add": 1}"#).1,
+        "3"
+    );
+    assert_eq!(listed.next().2, 3);
+    assert_eq!(unlisted.end(), "refused");
 
     up.cluster(&["revoke", "bob"]).good();
     let (status, problem) = server.send(&head(bob, "POST /sessions"), "");
     assert!(status == 403 && problem.contains("revoked"), "{problem}");
+    let (name, _, last) = listed.next();
+    assert!(
+        name == "end" && last.to_string().contains("revoked"),
+        "{last}"
+    );
 }
 
 #[test]

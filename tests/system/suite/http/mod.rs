@@ -10,3 +10,4 @@ mod memory;
 mod methods;
 pub(crate) mod server;
 mod sessions;
+mod watches;

@@ -173,13 +173,19 @@ impl Stream {
 
     /// Each event is its own HTTP chunk, so chunk framing can be skipped like comments.
     pub(crate) fn next_text(&mut self) -> (String, Option<u64>, String) {
+        let [name, id, data] = self.next_fields();
+        (name, id.parse().ok(), data)
+    }
+
+    /// Returns the name, id and data of the next event.
+    pub(super) fn next_fields(&mut self) -> [String; 3] {
         let mut name = String::new();
-        let mut id = None;
+        let mut id = String::new();
         for _ in 0..100 {
             match self.line().split_once(": ") {
                 Some(("event", value)) => name = value.to_owned(),
-                Some(("id", value)) => id = value.parse().ok(),
-                Some(("data", value)) => return (name, id, value.to_owned()),
+                Some(("id", value)) => id = value.to_owned(),
+                Some(("data", value)) => return [name, id, value.to_owned()],
                 _ => {}
             }
         }

@@ -282,13 +282,20 @@ impl ClientConfig {
     }
 }
 
+impl ClientConfig {
+    /// Limits the waiting reads in flight, to 8,192 by default. Further ones don't wait.
+    pub(crate) const fn waiting_max(&self) -> usize {
+        self.rid_count / 8
+    }
+}
+
 const RETRANSMIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const RID_COUNT_MIN: usize = 16;
 const HELD_CEILING: usize = 1 << 24;
 const ADMIN_CEILING: usize = 1 << 10;
 const PACKET_FLOOR: usize = 140;
 const UDP_PAYLOAD_CEILING: usize = 65_507;
-const _: () = assert!(RID_COUNT_MAX / 2 + ADMIN_CEILING + 2 < SLOTS_MAX);
+const _: () = assert!(RID_COUNT_MAX / 2 + RID_COUNT_MAX / 8 + ADMIN_CEILING + 2 < SLOTS_MAX);
 const _: () = assert!(Extensions::HEADER_LEN_MAX < PACKET_FLOOR);
 
 #[cfg(test)]

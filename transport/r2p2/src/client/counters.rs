@@ -52,6 +52,11 @@ crate::counters! {
     in_progress_ignored,
     /// Polls that asked whether a read is still in progress.
     polls_sent,
+    /// Waiting reads that were sent as ordinary ones, because direct reads are off or not possible
+    /// yet, the request is long, or 8,192 reads were waiting.
+    waits_not_asked,
+    /// Waiting reads that were repeated as ordinary ones, because their node was silent or refused.
+    waits_given_up,
     /// Reads that failed because no node had started them after half of their timeout.
     reads_shed,
     /// Sessions opened.

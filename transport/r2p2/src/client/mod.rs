@@ -33,6 +33,7 @@ pub use config::{ActsFor, ClientConfig, Delivery, Probing, Route};
 pub use counters::ClientCounters;
 pub use outcome::{
     Class, ClientOutput, Completion, KeyRefusal, NotExecuted, Outcome, SubmitError, Target, Ticket,
+    Waiting,
 };
 pub use receiver::{NewestEntry, NewestEpoch};
 pub use session::Notification;
@@ -157,7 +158,38 @@ impl Client {
         class: Class,
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
-        self.accept(now, class, Order::Any, body)
+        self.accept(now, class, (Order::Any, None), body)
+    }
+
+    /// Submits a read that its node may hold until there is news
+    /// (docs/internals/protocol/waiting-reads.md).
+    ///
+    /// It takes no place in any window. Its reply is that of an ordinary read at some time before
+    /// the completion, which says whether it [has waited](Completion::has_waited).
+    ///
+    /// # Errors
+    ///
+    /// As for [`submit`](Self::submit).
+    pub fn submit_waiting(
+        &mut self,
+        now: Instant,
+        body: Bytes,
+        waiting: Waiting,
+    ) -> Result<Ticket, SubmitError> {
+        // Ordinary reads keep a session alive by going through the log now and then.
+        let is_due = |used_at| now.since(used_at) > self.cx.config.session_idle / 2;
+        if let Some(client) = self.session()
+            && self.session_used().is_some_and(is_due)
+            && !self.is_updating()
+        {
+            self.send_update(now, client, UpdateKind::KeepAlive);
+        }
+        self.accept(
+            now,
+            Class::Read,
+            (Order::Any, Some(Box::new(waiting))),
+            body,
+        )
     }
 
     /// Submits a write that executes after all earlier ones from this method, or not at all
@@ -177,7 +209,7 @@ impl Client {
             self.cx.counters.refused_full += 1;
             return Err(SubmitError::Overloaded);
         }
-        self.accept(now, Class::Write, Order::Chained, body)
+        self.accept(now, Class::Write, (Order::Chained, None), body)
     }
 
     #[inline(always)]
@@ -185,7 +217,7 @@ impl Client {
         &mut self,
         now: Instant,
         class: Class,
-        order: Order,
+        (order, waiting): (Order, Option<Box<Waiting>>),
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
@@ -212,10 +244,9 @@ impl Client {
 
         self.cx.counters.submitted += 1;
         let deadline = now + self.cx.config.timeout;
-        let operation = Operation {
-            order,
-            ..self.cx.new_operation(body, now, deadline)
-        };
+        let mut operation = self.cx.new_operation(body, now, deadline);
+        operation.order = order;
+        operation.waiting = waiting;
         let ticket = operation.ticket;
         if is_admitted {
             self.sender.record_hold_time(now, now, &self.cx.config);
@@ -382,7 +413,7 @@ impl Client {
     /// [`end_key_change`](Self::end_key_change).
     pub const fn begin_key_change(&mut self) -> bool {
         self.is_changing_key = true;
-        self.sender.requests().in_flight() == 0
+        self.sender.requests().in_flight() + self.sender.requests().waiting() == 0
     }
 
     /// Resumes sending after the client's key has been replaced.
@@ -627,7 +658,7 @@ impl Client {
     /// Returns the number of operations and admin requests that have not completed.
     pub fn outstanding(&self) -> usize {
         let requests = self.sender.requests();
-        self.held.len() + requests.in_flight() + requests.admin_in_flight()
+        self.held.len() + requests.in_flight() + requests.waiting() + requests.admin_in_flight()
     }
 
     /// Returns how many of the outstanding operations have not been sent.
@@ -950,6 +981,7 @@ impl Client {
             from: None,
             attempts: 0,
             submitted,
+            has_waited: false,
         };
         self.cx.output.complete(completion, &mut self.cx.counters);
         Some(operation.order)

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -29,6 +31,16 @@ impl Class {
             Self::Write => Policy::Replicated,
         }
     }
+}
+
+/// How a [waiting read](super::Client::submit_waiting) waits.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Waiting {
+    /// How long the node may hold the read. At most a quarter of the timeout is used.
+    pub duration: Duration,
+    /// The log index and body of the last reply to the same read. With it, news is any other reply.
+    /// Without, the service says whether a reply is news.
+    pub last_reply: Option<(u64, Bytes)>,
 }
 
 /// Destination of an outgoing packet.
@@ -166,6 +178,9 @@ pub struct Completion {
     pub attempts: u32,
     /// When the operation was submitted.
     pub submitted: Instant,
+    /// Whether a node has treated it as a [waiting read](super::Client::submit_waiting). If not,
+    /// the reply may have come at once without news, so pause before the next one.
+    pub has_waited: bool,
 }
 
 /// Action for the caller, returned by [`Client::poll_output`](super::Client::poll_output).

@@ -251,6 +251,11 @@ impl Receiver {
         if matches!(role, Some(Role::Open { .. })) {
             self.handle_session_opened(id, response, body, sender, sessions, cx);
         } else {
+            let body = if role.is_some_and(Role::is_waiting) {
+                sender.end_wait(id, response.extensions, body)
+            } else {
+                body
+            };
             let mut reply = Some((0, response.extensions.status, body));
             self.complete_operations(id, response, sender, sessions, cx, |_| reply.take());
         }

@@ -2,8 +2,10 @@ use bytes::Bytes;
 
 use super::response_head;
 use crate::Address;
-use crate::message::write_packets;
-use crate::wire::{BundleWriter, Extensions, ITEM_LEN, ReplyStatus, SEAL_GROWTH, Session};
+use crate::message::{MessageHead, write_packets};
+use crate::wire::{
+    BundleWriter, Extensions, ITEM_LEN, MessageType, ReplyStatus, SEAL_GROWTH, Session,
+};
 
 /// Coalesces replies to operations of one session into a single packet.
 ///
@@ -12,6 +14,7 @@ use crate::wire::{BundleWriter, Extensions, ITEM_LEN, ReplyStatus, SEAL_GROWTH, 
 /// docs/internals/protocol/bundles.md.
 #[derive(Debug)]
 pub struct SharedResponse {
+    kind: MessageType,
     packet_max: usize,
     first: Option<FirstReply>,
     items: BundleWriter,
@@ -28,9 +31,19 @@ impl SharedResponse {
     /// Creates a sender of packets up to `packet_max` bytes.
     pub fn new(packet_max: usize) -> Self {
         Self {
+            kind: MessageType::Response,
             packet_max,
             first: None,
             items: BundleWriter::default(),
+        }
+    }
+
+    /// Like [`new`](Self::new), but for the events of a client that
+    /// [packs](Extensions::packs).
+    pub fn for_events(packet_max: usize) -> Self {
+        Self {
+            kind: MessageType::Event,
+            ..Self::new(packet_max)
         }
     }
 
@@ -132,7 +145,10 @@ impl SharedResponse {
             extensions.bundle = Some(self.items.count());
             extensions.status = None;
         }
-        let head = response_head(rid, extensions);
+        let head = MessageHead {
+            kind: self.kind,
+            ..response_head(rid, extensions)
+        };
         let written = write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet));
         verify!(
             written.is_ok(),

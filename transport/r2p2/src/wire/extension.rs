@@ -1,7 +1,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{ClientKey, Digest, HEADER_LEN, Mark, ParseError, Timing};
+use super::{ClientKey, Digest, HEADER_LEN, Mark, ParseError, Timing, Wait};
 use crate::Address;
 
 /// The optional fields between the fixed header and the body.
@@ -42,6 +42,10 @@ pub struct Extensions {
     /// In an ordered write, how far its seq is above that of the write that it must follow, or 0 if
     /// that one has been acknowledged. In a DROP, it says that the write has arrived too early.
     pub after: Option<u16>,
+    /// Makes a direct read wait for news.
+    pub wait: Option<Wait>,
+    /// The client can read several events from one packet.
+    pub packs: bool,
     /// The key that the client authenticated with. Always encoded last.
     ///
     /// Only trustworthy if set by the process that opens sealed packets. Without encryption, anyone
@@ -70,6 +74,9 @@ impl Session {
     /// Set in `first_unacked` of the reply that opens a session, if all servers obey
     /// [`Extensions::after`].
     pub const KEEPS_ORDER: u64 = 1 << 62;
+
+    /// The seqs of [waiting](Wait) reads start here. No server lets such a seq into its log.
+    pub const FIRST_WAITING_SEQ: u64 = 1 << 63;
 }
 
 /// Options for a new session, sent in the otherwise unused [`Session::first_unacked`].
@@ -154,6 +161,8 @@ const CLUSTER: u8 = 12;
 const TIMING: u8 = 13;
 const BUNDLE: u8 = 14;
 const AFTER: u8 = 15;
+const WAIT: u8 = 16;
+const PACKS: u8 = 17;
 /// Type of the *key* extension.
 pub const KEY: u8 = 8;
 const PADDING: u8 = 0;
@@ -182,6 +191,8 @@ pub const SEAL_LEN: usize = PREFIX_LEN + SEALED_KEY_LEN + SEAL_TAG_LEN;
 /// Bytes that sealing adds to a packet with a *key* extension.
 pub(crate) const SEAL_GROWTH: usize = SEALED_KEY_LEN - KEY_LEN + SEAL_TAG_LEN;
 
+const _: () = assert!(Wait::LEN_MAX <= FORWARDED_LEN);
+
 impl Extensions {
     pub(crate) const FORWARDED_LEN: usize = PREFIX_LEN + FORWARDED_LEN;
     pub(crate) const TIMING_LEN: usize = PREFIX_LEN + TIMING_LEN;
@@ -207,7 +218,8 @@ impl Extensions {
         }
     }
 
-    /// Length of a header with every extension.
+    /// Length of a header with every extension but two: *wait* never occurs with *forwarded*, nor
+    /// *packs* with *admin*, and neither is longer than those.
     pub const HEADER_LEN_MAX: usize = HEADER_LEN
         + 13 * PREFIX_LEN
         + SESSION_LEN
@@ -243,6 +255,11 @@ impl Extensions {
             + len(self.cluster.is_some(), CLUSTER_LEN)
             + len(self.bundle.is_some(), BUNDLE_LEN)
             + len(self.after.is_some(), AFTER_LEN)
+            + match self.wait {
+                Some(wait) => PREFIX_LEN + wait.len(),
+                None => 0,
+            }
+            + len(self.packs, 0)
             + len(self.key.is_some(), KEY_LEN)
     }
 
@@ -261,6 +278,8 @@ impl Extensions {
             cluster: self.cluster,
             bundle: None,
             after: None,
+            wait: None,
+            packs: false,
             key: self.key,
         }
     }
@@ -295,12 +314,12 @@ impl Extensions {
     /// Parses any extensions in any order.
     pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
-        let mut seen_kinds = 0u16;
+        let mut seen_kinds = 0u32;
         for extension in raw {
             let RawExtension { kind, value } = extension?;
             // Kinds 10 and 11 only occur in FEEDBACK, which has its own parsers. Unknown kinds are
             // skipped so that a later release can add some.
-            let is_known = matches!(kind, 0..=EPOCH | CLUSTER..=AFTER);
+            let is_known = matches!(kind, 0..=EPOCH | CLUSTER..=PACKS);
             if !is_known {
                 continue;
             }
@@ -333,13 +352,15 @@ impl Extensions {
             }
             DIGEST => self.digest = Some(Digest(u128::from_be_bytes(to_array(value, bad_len)?))),
             FORWARDED => self.forwarded = Some(decode_forwarded(to_array(value, bad_len)?)),
-            NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad_len),
+            NO_HANDSHAKE | ADMIN | PACKS if !value.is_empty() => return Err(bad_len),
             NO_HANDSHAKE => self.no_handshake = true,
             ADMIN => self.admin = true,
             EPOCH => self.epoch = Some(u64::from_be_bytes(to_array(value, bad_len)?)),
             CLUSTER => self.cluster = Some(u64::from_be_bytes(to_array(value, bad_len)?)),
             BUNDLE => self.bundle = Some(u8::from_be_bytes(to_array(value, bad_len)?)),
             AFTER => self.after = Some(u16::from_be_bytes(to_array(value, bad_len)?)),
+            WAIT => self.wait = Some(Wait::parse(value).ok_or(bad_len)?),
+            PACKS => self.packs = true,
             KEY => {
                 let (key, rest) = value.split_first_chunk().ok_or(bad_len)?;
                 if !rest.is_empty() && value.len() != SEALED_KEY_LEN {
@@ -404,6 +425,12 @@ impl Extensions {
         }
         if let Some(distance) = self.after {
             put_extension(&mut rest, AFTER, AFTER_LEN).copy_from_slice(&distance.to_be_bytes());
+        }
+        if let Some(wait) = self.wait {
+            wait.emit(put_extension(&mut rest, WAIT, wait.len()));
+        }
+        if self.packs {
+            put_extension(&mut rest, PACKS, 0);
         }
         if let Some(ClientKey {
             number,
@@ -611,6 +638,15 @@ impl fmt::Display for Extensions {
         }
         if let Some(distance) = self.after {
             write!(f, ", after -{distance}")?;
+        }
+        if let Some(Wait { millis, seen }) = self.wait {
+            write!(f, ", wait {millis} ms")?;
+            if let Some(seen) = seen {
+                write!(f, " seen {:016x} at {}", seen.digest, seen.index)?;
+            }
+        }
+        if self.packs {
+            f.write_str(", packs")?;
         }
         if let Some(ClientKey { number, .. }) = self.key {
             write!(f, ", key {number}")?;

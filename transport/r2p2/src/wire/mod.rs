@@ -17,6 +17,7 @@ mod progress;
 mod pull;
 mod sack;
 mod timing;
+mod wait;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -44,6 +45,7 @@ pub use progress::{Notice, Retry, write_in_progress};
 pub use pull::{Pull, UNASKED_PACKETS};
 pub use sack::{INBOX_BYTES, MESSAGE_COST, Sack};
 pub use timing::{Mark, Pressure, Timing, stamp};
+pub use wait::{Seen, Wait};
 
 /// First byte of every packet.
 pub const MAGIC: u8 = 0xCC;

@@ -37,11 +37,13 @@ const FIRST_HEADER: Header = Header {
         cluster: None,
         bundle: None,
         after: None,
+        wait: None,
+        packs: false,
         key: None,
     },
 };
 
-/// A header with every extension, as bytes and as value. No real packet has all of them.
+/// The longest header, as bytes and as value. No real packet has all of these extensions.
 const FULL: [u8; 136] = [
     0xcc, 136, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
     0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23,
@@ -90,6 +92,8 @@ const FULL_HEADER: Header = Header {
         cluster: Some(0x0708),
         bundle: Some(9),
         after: Some(259),
+        wait: None,
+        packs: false,
         key: Some(ClientKey {
             number: 256,
             rights: 3,
@@ -538,6 +542,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
         any::<Option<u128>>(),
         forwarded,
         flags,
+        any::<(Option<(u16, Option<(u64, u64)>)>, bool)>(),
     )
         .prop_map(
             |(
@@ -547,6 +552,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                 digest,
                 forwarded,
                 (no_handshake, admin, timing, bundle, after),
+                (wait, packs),
             )| {
                 Extensions {
                     session: session.map(|[client, seq, first_unacked]| Session {
@@ -571,6 +577,13 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                     cluster,
                     bundle,
                     after,
+                    wait: wait
+                        .filter(|_| forwarded.is_none())
+                        .map(|(millis, seen)| Wait {
+                            millis,
+                            seen: seen.map(|(index, digest)| Seen { index, digest }),
+                        }),
+                    packs: packs && !admin,
                     key: key.map(|(number, rights, epoch)| ClientKey {
                         number,
                         rights,
@@ -584,7 +597,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
 /// Random packets that are likely to get past the first checks.
 pub(crate) fn plausible_packet() -> impl Strategy<Value = Vec<u8>> {
     let extension = (
-        0..14u8,
+        0..19u8,
         prop_oneof![
             Just(0),
             Just(1),

@@ -1,7 +1,7 @@
 use std::fmt;
 
 use hovercraft_core::service::{
-    Message, NESTING_MAX, QueryContext, decode, decode_message, encode_row,
+    Message, NESTING_MAX, QueryContext, decode, decode_message, encode_row, wakes,
 };
 use hovercraft_core::table::Table;
 use serde::{Deserialize, Serialize};
@@ -122,6 +122,7 @@ impl<T: Message> Feed<T> {
         }
 
         let mut ends = self.ends();
+        wakes::wake(&ends.head.cursor);
         ends.head = Mark {
             cursor: ends.head.cursor.next(context.token(), bytes),
             offset: ends.head.offset + (bytes.len() + Cursor::ENCODED_BYTES_MAX) as u64,
@@ -143,6 +144,7 @@ impl<T: Message> Feed<T> {
     /// report `Diverged`.
     pub fn read(&self, after: Cursor) -> Page<T> {
         let ends = self.ends();
+        wakes::note_feed((after == ends.head.cursor).then_some(&after));
         let oldest = ends.oldest.cursor;
         if after.number() < oldest.number() {
             return Page::Trimmed { oldest };

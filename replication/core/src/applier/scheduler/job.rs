@@ -15,6 +15,7 @@ use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
 use crate::service::table::{Meter, scope};
+use crate::service::wakes::{self, Keys, Recording};
 use crate::service::{
     Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply, time_use,
 };
@@ -33,6 +34,8 @@ pub struct Job {
     panic: Option<Panic>,
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
+    /// What a write has woken, or a waiting read waits for.
+    keys: Keys,
     table_growth: u64,
 }
 
@@ -66,6 +69,7 @@ impl Job {
                 effects: Effects::default(),
                 panic: None,
                 expiry: None,
+                keys: Keys::default(),
                 table_growth: 0,
             });
         };
@@ -95,7 +99,13 @@ impl Job {
         let signal = self.task.signal.as_ref().map(Signal::borrow);
         let context = &mut self.task.context;
         let panic;
-        (panic, self.expiry) = show(signal, || time_use::observe(context, execute));
+        let recording = match &self.task.reader {
+            Some(reader) => reader.recording(),
+            // A read may be held by the time that this write retires.
+            None => Some(Recording::Writes),
+        };
+        let run = || show(signal, || time_use::observe(context, execute));
+        ((panic, self.expiry), self.keys) = wakes::record(recording, run);
         self.panic = panic.map(|message| Panic::caught(Cause::Write, message));
         self.table_growth = scope::growth() - growth_before;
     }
@@ -130,6 +140,7 @@ impl Job {
     /// Counts the call and sends the reply if this node is the replier, unless a write panicked.
     pub(super) fn answer(
         &mut self,
+        changed_at: LogIndex,
         reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
         calls: &mut Calls,
@@ -143,6 +154,8 @@ impl Job {
                 reply: &mut self.reply,
                 panic: self.panic.take().map(|panic| panic.message),
                 expiry: self.expiry,
+                keys: std::mem::take(&mut self.keys),
+                changed_at,
             };
             return reader.answer(result, reply_writer, counters, calls, send);
         }
@@ -182,6 +195,7 @@ impl Job {
     ) -> Result<(), Panic> {
         replicated.merge_effects(self.task.partitions.first(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);
+        wakes::repeat(&self.keys);
         self.panic.take().map_or(Ok(()), Err)
     }
 

@@ -283,8 +283,11 @@ impl Scheduler {
         work: &Work,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> Route {
-        // Neither touches the state, so they needn't wait for the window to drain.
-        if matches!(work, Work::ReplyAt(..) | Work::Pull { .. }) {
+        // These don't touch the state, so they needn't wait for the window to drain.
+        if matches!(
+            work,
+            Work::ReplyAt(..) | Work::Packs { .. } | Work::Pull { .. }
+        ) {
             return Route::Now;
         }
         // Each operation has its own partitions and cost.
@@ -650,7 +653,13 @@ impl Scheduler {
         if let Some(read) = job.client_read() {
             applier.running_reads.remove_job(read);
         }
-        let finished = job.answer(applier.reply_writer, applier.counters, applier.calls, send);
+        let finished = job.answer(
+            applier.replicated.changed_at(),
+            applier.reply_writer,
+            applier.counters,
+            applier.calls,
+            send,
+        );
         if job.cost() >= LONG_COST {
             self.running_long_jobs -= 1;
         }

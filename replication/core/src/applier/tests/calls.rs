@@ -103,6 +103,7 @@ fn direct_and_local_reads_are_counted() {
     let mut applier = safe();
     let body = encode(&Request::Export(1));
     let direct = Work::Query(DirectRead {
+        wait: None,
         request: RequestHead {
             client: client(),
             ..RequestHead::NONE

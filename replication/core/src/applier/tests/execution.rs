@@ -226,6 +226,7 @@ fn a_direct_read_waits_for_a_session_expiry_that_is_due() {
         (expiry, Effect::ReadPostponed),
     ] {
         let read = DirectRead {
+            wait: None,
             request: entry.request,
             body: body.clone(),
             received: Instant::ZERO,

@@ -296,6 +296,7 @@ fn a_direct_read_cannot_borrow_the_session_of_another_key() {
     for (key, status, seen) in [(2, None, &[1][..]), (3, Some(ReplyStatus::Expired), &[])] {
         let (entry, body) = group.request(1, Some((1, 1, 1)), "read client");
         let work = Work::Query(DirectRead {
+            wait: None,
             request: RequestHead {
                 key,
                 ..entry.request

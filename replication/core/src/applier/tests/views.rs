@@ -169,6 +169,7 @@ fn a_running_read_keeps_its_state_when_a_snapshot_is_installed() {
 fn a_direct_read_that_uses_the_time_on_its_view_is_postponed() {
     let mut node = Driven::new(1);
     let read = DirectRead {
+        wait: None,
         request: RequestHead::NONE,
         body: encode(&Time),
         received: Instant::ZERO,

@@ -171,7 +171,15 @@ pub(crate) fn handle_executed(parts: &mut Parts, sent_at: Instant, executed: Exe
         .execution
         .handle_reads_executed(sent_at, executed.last);
     for read in executed.postponed {
-        parts.reads.handle_postponed(read, &mut parts.out);
+        if read.wait.is_some() {
+            parts.waiting_reads.handle_postponed(read);
+        } else {
+            parts.reads.handle_postponed(read, &mut parts.out);
+        }
         parts.has_work = true;
+    }
+    if let Some(report) = executed.waits {
+        parts.waiting_reads.handle_report(parts.now, *report);
+        parts.has_work |= parts.waiting_reads.is_active();
     }
 }

@@ -15,3 +15,4 @@ pub(super) mod snapshot_store;
 pub(super) mod timeouts;
 pub(super) mod unreplicated;
 pub(super) mod verdicts;
+mod waiting_reads;

@@ -16,7 +16,7 @@
 use r2p2::Instant;
 use r2p2::server::Via;
 
-use super::{commands, direct_reads, slow_reads};
+use super::{commands, direct_reads, slow_reads, waiting_reads};
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{AggCommit, Append, AppendAck};
 use crate::node::context::context;
@@ -46,6 +46,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
                 direct_reads::admit(parts, request);
             }
         }
+        Incoming::WaitingRead(read) => waiting_reads::admit(parts, &mut read.0, read.1),
         Incoming::Poll { head, number } => slow_reads::handle_poll(parts, head, *number),
         Incoming::Pull(head) => slow_reads::handle_pull(parts, head),
         Incoming::SessionUpdate { via, head, body } => {
@@ -143,6 +144,10 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
         run_slow_path(parts);
     }
 
+    let has_waiting_reads = parts.waiting_reads.is_active();
+    if has_waiting_reads {
+        waiting_reads::request_index(parts);
+    }
     if parts.leader.is_some() {
         run_leader_batch(parts);
     } else {
@@ -162,7 +167,11 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
 
     // After the entries, because the applier works in order. A read only needs the entry at its
     // read index to be queued ahead of it, and needn't wait for that entry's completion.
-    let reads = parts.reads.dispatch(parts.execution.dispatched(), cx.out);
+    let mut reads = parts.reads.dispatch(parts.execution.dispatched(), cx.out);
+    if has_waiting_reads {
+        reads += waiting_reads::dispatch(parts);
+    }
+    let cx = context!(parts);
     parts.execution.end_round(cx.now, reads);
     if !parts.retried_reads.is_empty() {
         parts

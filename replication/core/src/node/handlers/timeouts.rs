@@ -31,6 +31,7 @@ pub(crate) fn slow_path_deadline(parts: &Parts) -> Deadline {
 
 /// Returns the earliest of `deadline` and the timers that client operations start and stop.
 pub(crate) fn fast_path_deadline(parts: &Parts, deadline: Deadline) -> Deadline {
+    let deadline = deadline.or_earlier(parts.waiting_reads.next_deadline(), "run waiting reads");
     let Some(leader) = &parts.leader else {
         return deadline
             .or_earlier(
@@ -138,6 +139,7 @@ fn tick(parts: &mut Parts) {
         .bodies
         .expire(now, parts.leader.is_some(), &mut parts.out);
     parts.reads.tick(now);
+    (parts.waiting_reads).tick(now, now - parts.config.timing.order_age_max);
     parts
         .retried_reads
         .running()

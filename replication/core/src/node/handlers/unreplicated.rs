@@ -13,6 +13,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
                 dispatch_request(parts, request);
             }
         }
+        Incoming::WaitingRead(read) => parts.intake.refuse(&read.0.head, &mut parts.out),
         Incoming::Poll { head, number } => slow_reads::handle_poll(parts, head, *number),
         Incoming::Pull(head) => slow_reads::handle_pull(parts, head),
         Incoming::SessionUpdate { head, body, .. } => {

@@ -22,6 +22,12 @@ r2p2::counters! {
     retried_reads_dropped_full,
     /// Direct reads accepted. They are answered without a log entry of their own.
     direct_reads_received,
+    /// Waiting reads accepted.
+    waiting_reads_received,
+    /// Waiting reads answered at once, because the node already had 16,384 or 16 MiB of them.
+    waiting_reads_not_held,
+    /// Waiting reads dropped because their client's timeout passed before their turn.
+    waiting_reads_abandoned,
     /// Direct reads dropped because the queue was full.
     direct_reads_dropped_full,
     /// Direct reads that waited for a new entry because the service read the time, or a session

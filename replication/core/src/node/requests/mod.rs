@@ -6,6 +6,7 @@
 //! | [`execution`] | applier progress, panics, state comparison |
 //! | [`intake`] | admission, the quota, gateway feedback |
 //! | [`reads`] | direct reads |
+//! | [`waiting_reads`] | reads that wait for news, and their pace |
 //! | [`retried_reads`] | reads that have timed out, and may be slow |
 //! | [`stuck_reads`] | reads that occupy a member, and may never return |
 //! | [`local_reads`] | local reads |
@@ -23,3 +24,4 @@ pub(super) mod reads;
 pub(super) mod refusals;
 pub(super) mod retried_reads;
 pub(super) mod stuck_reads;
+pub(super) mod waiting_reads;

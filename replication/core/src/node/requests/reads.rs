@@ -52,6 +52,7 @@ pub(crate) struct Reads {
     pending_queries: VecDeque<PendingQuery>,
     is_repeat_due: bool,
     awaiting_entry: Vec<IndexedReads>,
+    shared_query: Option<SharedQuery>,
     dispatched: VecDeque<DispatchedRead>,
     /// Reads in all stages, by client key.
     counts: Shares,
@@ -60,6 +61,17 @@ pub(crate) struct Reads {
     last_dispatched: u64,
     /// The leader's latest round, until we've confirmed it.
     unconfirmed_round: Option<u64>,
+}
+
+/// The request for one read index for many [waiting reads](super::waiting_reads).
+#[derive(Debug)]
+struct SharedQuery {
+    /// The reply to this query or any later one will do.
+    first_number: u64,
+    needs_entry: bool,
+    /// The read index, and the leader's time.
+    answer: Option<(LogIndex, Option<Instant>)>,
+    asked_at: Instant,
 }
 
 #[derive(Debug)]
@@ -94,6 +106,7 @@ impl Reads {
             pending_queries: VecDeque::new(),
             is_repeat_due: false,
             awaiting_entry: Vec::new(),
+            shared_query: None,
             dispatched: VecDeque::new(),
             counts: Shares::default(),
             bytes: Shares::default(),
@@ -123,6 +136,7 @@ impl Reads {
                 mark,
                 number: 0,
                 leader_time: None,
+                wait: None,
             };
             if self.try_enqueue(read, capacity, out) {
                 out.counters_mut().direct_reads_received += 1;
@@ -203,21 +217,63 @@ impl Reads {
         let is_ready = |indexed: &mut IndexedReads| {
             !guard!("read-before-its-index", indexed.index > last_entry)
         };
-        for indexed in self.awaiting_entry.extract_if(.., is_ready) {
-            for read in indexed.reads {
-                self.last_dispatched += 1;
-                self.dispatched.push_back(DispatchedRead {
-                    name: ReadName::of(&read.request),
-                    bytes: read.body.len(),
-                });
-                out.apply(Work::Query(DirectRead {
-                    number: self.last_dispatched,
-                    leader_time: indexed.leader_time,
-                    ..read
-                }));
+        let mut awaiting_entry = std::mem::take(&mut self.awaiting_entry);
+        for indexed in awaiting_entry.extract_if(.., is_ready) {
+            for mut read in indexed.reads {
+                read.leader_time = indexed.leader_time;
+                self.dispatch_one(read, out);
             }
         }
+        self.awaiting_entry = awaiting_entry;
         self.last_dispatched - previous_last
+    }
+
+    /// Dispatches a waiting read whose read index has been reached, and returns its number.
+    pub(crate) fn dispatch_waiting(&mut self, read: DirectRead, out: &mut Outbox) -> u64 {
+        self.counts.add(read.request.key, 1);
+        self.bytes.add(read.request.key, read.body.len());
+        self.dispatch_one(read, out);
+        self.last_dispatched
+    }
+
+    #[inline(always)]
+    fn dispatch_one(&mut self, mut read: DirectRead, out: &mut Outbox) {
+        self.last_dispatched += 1;
+        self.dispatched.push_back(DispatchedRead {
+            name: ReadName::of(&read.request),
+            bytes: read.body.len(),
+        });
+        read.number = self.last_dispatched;
+        out.apply(Work::Query(read));
+    }
+
+    /// Asks for a read index for the waiting reads that have arrived so far.
+    pub(crate) fn share_query(&mut self, now: Instant, needs_entry: bool) {
+        self.shared_query = Some(SharedQuery {
+            first_number: self.last_query + 1,
+            needs_entry,
+            answer: None,
+            asked_at: now,
+        });
+    }
+
+    /// Turns `false` if the query is discarded, for example with its term.
+    pub(crate) fn has_shared_query(&self) -> bool {
+        self.shared_query.is_some()
+    }
+
+    /// Takes the shared query's read index and time, once the index is at most `last_entry`.
+    pub(crate) fn take_shared_index(
+        &mut self,
+        last_entry: LogIndex,
+    ) -> Option<(LogIndex, Option<Instant>)> {
+        let is_ready =
+            |shared: &mut SharedQuery| shared.answer.is_some_and(|(index, _)| index <= last_entry);
+        self.shared_query.take_if(is_ready)?.answer
+    }
+
+    fn unanswered_shared_query(&self) -> Option<&SharedQuery> {
+        (self.shared_query.as_ref()).filter(|shared| shared.answer.is_none())
     }
 
     /// `last` is the number of the last executed read.
@@ -238,8 +294,9 @@ impl Reads {
 
     pub(crate) fn tick(&mut self, now: Instant) {
         // Without a leader, or if their entry never commits, reads would keep their slots forever.
-        if self.counts.total() > 0 {
+        if self.counts.total() > 0 || self.shared_query.is_some() {
             let cutoff = now - self.config.timing.order_age_max;
+            self.shared_query.take_if(|shared| shared.asked_at < cutoff);
             self.discard_if(|read| read.received < cutoff);
         }
         self.is_repeat_due = self
@@ -249,12 +306,14 @@ impl Reads {
     }
 
     pub(crate) fn discard_waiting(&mut self) {
+        self.shared_query = None;
         self.discard_if(|_| true);
         self.is_repeat_due = false;
     }
 
     /// Only affects undispatched reads.
     fn discard_if(&mut self, predicate: impl Fn(&DirectRead) -> bool) {
+        let first_shared = self.unanswered_shared_query().map(|it| it.first_number);
         let mut keep_or_release = |read: &DirectRead| {
             let is_discarded = predicate(read);
             if is_discarded {
@@ -271,8 +330,9 @@ impl Reads {
         }
 
         // Only drop queries from the front, because a later one's reply also answers earlier reads.
-        while let Some(query) = self.pending_queries.front()
-            && query.reads.is_empty()
+        while let Some(asked) = self.pending_queries.front()
+            && asked.reads.is_empty()
+            && first_shared.is_none_or(|first| asked.query.number < first)
         {
             self.pending_queries.pop_front();
         }
@@ -318,7 +378,10 @@ impl Reads {
 impl Reads {
     #[inline]
     fn needs_query(&self) -> bool {
-        !self.awaiting_query.is_empty() || self.is_repeat_due
+        let is_unasked = |shared: &SharedQuery| shared.first_number > self.last_query;
+        !self.awaiting_query.is_empty()
+            || self.is_repeat_due
+            || self.shared_query.as_ref().is_some_and(is_unasked)
     }
 
     /// Returns a query for the caller to pass to the leader, if any read needs one.
@@ -330,13 +393,17 @@ impl Reads {
         self.is_repeat_due = false;
 
         // The reply will answer the earlier queries too.
-        let needs_entry = std::mem::take(&mut self.needs_entry);
+        let shared = self.unanswered_shared_query();
+        let awaits_commits = shared.is_some() && cx.raft.settings().can_await_commits();
+        let needs_entry =
+            shared.is_some_and(|it| it.needs_entry) | std::mem::take(&mut self.needs_entry);
         let any_needs_entry =
             needs_entry || self.pending_queries.iter().any(|asked| asked.needs_entry);
         self.last_query += 1;
         let query = ReadQuery {
             number: self.last_query,
             needs_entry: any_needs_entry,
+            awaits_commits,
         };
         self.pending_queries.push_back(PendingQuery {
             query,
@@ -419,6 +486,12 @@ impl Reads {
             Some(reply.time)
         };
 
+        if let Some(shared) = &mut self.shared_query
+            && reply.query >= shared.first_number
+        {
+            shared.answer.get_or_insert((reply.index, leader_time));
+        }
+
         // The reads of a later query may have arrived after the leader chose this index, and may
         // have to see newer writes.
         let is_answered = |asked: &&PendingQuery| {
@@ -445,6 +518,7 @@ impl Reads {
             !self.pending_queries.is_empty() || !self.awaiting_entry.is_empty()
         );
         self.unconfirmed_round = None;
+        self.shared_query = None;
 
         for indexed in self.awaiting_entry.drain(..) {
             self.needs_entry |= indexed.leader_time.is_none();
@@ -630,7 +704,8 @@ mod tests {
             f.ask(START),
             Some(ReadQuery {
                 number: 2,
-                needs_entry: true
+                needs_entry: true,
+                awaits_commits: false
             })
         );
 
@@ -639,7 +714,8 @@ mod tests {
             f.ask(at(2)),
             Some(ReadQuery {
                 number: 3,
-                needs_entry: true
+                needs_entry: true,
+                awaits_commits: false
             })
         );
 
@@ -668,7 +744,8 @@ mod tests {
             f.ask(at(4)),
             Some(ReadQuery {
                 number: 3,
-                needs_entry: false
+                needs_entry: false,
+                awaits_commits: false
             })
         );
     }

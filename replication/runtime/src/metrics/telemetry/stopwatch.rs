@@ -132,7 +132,12 @@ impl Stopwatch {
         };
 
         match *work {
-            Work::Query(DirectRead { received, .. }) => Some(StageTimes {
+            // The time for which a read is held is no latency.
+            Work::Query(DirectRead {
+                received,
+                wait: None,
+                ..
+            }) => Some(StageTimes {
                 received,
                 ordered: received,
                 ..base

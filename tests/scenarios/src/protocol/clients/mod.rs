@@ -12,4 +12,5 @@ mod reads;
 mod retransmissions;
 pub(crate) mod sessionless;
 mod slow_reads;
+mod waiting_reads;
 mod watchers;

@@ -397,3 +397,20 @@ fn a_watcher_that_takes_nothing_gets_what_it_can_buffer_and_learns_what_it_misse
     watch.world.client_mut(WATCHER).ignore_events(false);
     assert_eq!(watch.finish().len(), held + kept);
 }
+
+#[test]
+fn small_events_share_datagrams_also_when_they_are_retransmitted() {
+    for are_lost_once in [false, true] {
+        let mut watch = Watch::new(1, |_| {});
+        let datagrams = Rc::new(Cell::new(0));
+        let count = Rc::clone(&datagrams);
+        watch.world.network_mut().lose_when(move |flight| {
+            count.set(count.get() + u32::from(flight.what == "event"));
+            flight.what == "event" && are_lost_once && count.get() <= 16
+        });
+        watch.publish(1, 500, 26);
+        assert_eq!(watch.finish().len(), 500);
+        let expected = if are_lost_once { 32..80 } else { 16..17 };
+        assert!(expected.contains(&datagrams.get()), "{datagrams:?}");
+    }
+}

@@ -101,6 +101,7 @@ impl Queue {
         let body = std::mem::take(&mut entry.operation.body);
         let operation = Operation {
             body,
+            waiting: entry.operation.waiting.take(),
             ..entry.operation
         };
         Some((entry.class, operation))

@@ -11,7 +11,7 @@ use rand::RngExt;
 
 use super::config::ClientConfig;
 use super::congestion::{Claim, Length};
-use super::outcome::{Class, Ticket};
+use super::outcome::{Class, Ticket, Waiting};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
 use crate::wire::{
@@ -28,6 +28,10 @@ pub(crate) use watch::Watch;
 /// Early retransmissions of a request between two timeouts. Each restarts its timer, so without a
 /// limit, a request that the servers ignore would never time out.
 const HURRIES_MAX: u8 = 2;
+
+/// The writes up to this seq say that the client can read packed events, as all session updates do.
+/// The nodes only need to hear it once, and the extension takes them longer to parse.
+const LAST_ANNOUNCING_SEQ: u64 = 8;
 
 /// How an operation relates to the client's ordered writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,6 +56,8 @@ pub(crate) struct Operation {
     pub(crate) submitted: Instant,
     pub(crate) deadline: Instant,
     pub(crate) body: Bytes,
+    /// Set for a read that waits for news.
+    pub(crate) waiting: Option<Box<Waiting>>,
 }
 
 impl Operation {
@@ -70,6 +76,7 @@ impl Operation {
             submitted,
             deadline,
             body,
+            waiting: None,
         }
     }
 
@@ -125,6 +132,10 @@ impl Role {
         matches!(self, Self::Session { .. } | Self::Plain { .. })
     }
 
+    pub(crate) const fn is_waiting(self) -> bool {
+        matches!(self, Self::Session { seq, .. } if seq >= wire::Session::FIRST_WAITING_SEQ)
+    }
+
     pub(crate) const fn has_completion(self) -> bool {
         self.is_operation() || self.is_admin()
     }
@@ -159,6 +170,7 @@ pub(crate) struct Transmission {
     pub(crate) path: Path,
     pub(crate) session: Option<wire::Session>,
     pub(crate) timing: Option<Timing>,
+    pub(crate) wait: Option<wire::Wait>,
     /// 0 if unknown.
     pub(crate) cluster: u64,
 }
@@ -218,6 +230,8 @@ struct Transmissions {
     /// Whether the copy before the latest was parked, and so can't get another answer.
     was_parked: bool,
     hurries: u8,
+    /// Whether the node has yet to answer the question about a waiting read.
+    is_asking: bool,
 }
 
 impl Request {
@@ -260,6 +274,7 @@ impl Request {
                 is_parked: false,
                 was_parked: false,
                 hurries: 0,
+                is_asking: false,
             },
         }
     }
@@ -319,6 +334,15 @@ impl Request {
         if operation.order == Order::Chained {
             operation.order = Order::Cancelled;
         }
+    }
+
+    /// Records whether a waiting read has an open question, and returns whether it had one.
+    pub(crate) const fn set_asking(&mut self, is_asking: bool) -> bool {
+        std::mem::replace(&mut self.transmissions.is_asking, is_asking)
+    }
+
+    pub(crate) fn waiting_mut(&mut self) -> &mut Option<Box<Waiting>> {
+        &mut self.operations[0].waiting
     }
 
     pub(crate) const fn is_parked(&self) -> bool {
@@ -613,12 +637,13 @@ impl Request {
         }
         let is_unambiguous = self.transmissions.attempts == 1
             || (self.upload.is_some() && self.transmissions.timeouts == 0);
-        // The leader collects updates before it orders them, and admin requests go to any node, so
-        // neither shows how long an operation takes.
+        // The leader collects updates before it orders them, admin requests go to any node, and
+        // waiting reads are held, so none of these shows how long an operation takes.
         if !is_unambiguous
             || self.transmissions.is_backing_off
             || self.role.is_admin()
             || self.role.is_update()
+            || self.role.is_waiting()
         {
             return None;
         }
@@ -643,6 +668,7 @@ impl Request {
             path,
             session,
             timing,
+            wait,
             cluster,
         } = transmission;
         let Buffers {
@@ -673,6 +699,13 @@ impl Request {
                 admin,
                 cluster,
                 after: self.distance_to_predecessor(session),
+                wait,
+                packs: match self.role {
+                    Role::Session { seq, .. } => {
+                        seq <= LAST_ANNOUNCING_SEQ && self.class == Class::Write
+                    }
+                    role => role.is_update(),
+                },
                 ..Extensions::default()
             },
         };
@@ -957,6 +990,7 @@ mod tests {
                 path: Path::Full,
                 session: None,
                 timing: None,
+                wait: None,
                 cluster: 0,
             },
             &config,

@@ -137,6 +137,10 @@ impl Routing {
         }
     }
 
+    pub(crate) fn choose_reader(&mut self, now: Instant) -> Option<Address> {
+        self.readers.choose(now, 1)
+    }
+
     /// Whether the nodes may choose which of them gets a direct read.
     pub(crate) fn may_leave_choice(&self, now: Instant) -> bool {
         now >= self.busy_until && !self.readers.shuns_any(now)
@@ -149,7 +153,7 @@ impl Routing {
         &mut self,
         now: Instant,
         from: Address,
-        load: Duration,
+        (response_time, load): (Duration, Duration),
         request: &Request,
         config: &ClientConfig,
     ) {
@@ -158,7 +162,7 @@ impl Routing {
                 self.busy_until = now + BUSY_PERIOD;
             }
             let cost = if request.path() == Path::Reader(from) {
-                Some(now.since(request.first_sent()) + load * LOAD_WEIGHT)
+                Some(response_time + load * LOAD_WEIGHT)
             } else {
                 None
             };
@@ -342,7 +346,7 @@ mod tests {
         };
         let mut routing = Routing::new(&NODES, 0);
         let mut request = write();
-        routing.on_reply(NOW, NODES[1], Duration::ZERO, &write(), &config);
+        routing.on_reply(NOW, NODES[1], Default::default(), &write(), &config);
         let to = routing.choose_destinations(NOW, Ticket(0), &request, None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
 
@@ -362,10 +366,22 @@ mod tests {
         };
         let mut routing = Routing::new(&NODES, 0);
 
-        routing.on_reply(NOW, NODES[1], BUSY_THRESHOLD / 2, &write(), &config);
+        routing.on_reply(
+            NOW,
+            NODES[1],
+            (Duration::ZERO, BUSY_THRESHOLD / 2),
+            &write(),
+            &config,
+        );
         assert!(routing.may_leave_choice(NOW));
 
-        routing.on_reply(NOW, NODES[1], BUSY_THRESHOLD, &write(), &config);
+        routing.on_reply(
+            NOW,
+            NODES[1],
+            (Duration::ZERO, BUSY_THRESHOLD),
+            &write(),
+            &config,
+        );
         assert!(
             !routing.may_leave_choice(NOW + BUSY_PERIOD / 2)
                 && routing.may_leave_choice(NOW + BUSY_PERIOD)
@@ -421,7 +437,7 @@ mod tests {
         routing.on_reply(
             NOW,
             Address::v4(Ipv4Addr::LOCALHOST, 3),
-            Duration::ZERO,
+            Default::default(),
             &write(),
             &config,
         );

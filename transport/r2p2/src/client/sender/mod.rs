@@ -5,6 +5,7 @@ mod repair;
 mod requests;
 mod rids;
 mod timers;
+mod waiting;
 
 use std::time::Duration;
 
@@ -135,6 +136,13 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
+        if operation.waiting.is_some() {
+            match self.try_send_waiting(now, operation, sessions, cx) {
+                Some(ordinary) => operation = ordinary,
+                None => return,
+            }
+        }
+
         let role = sessions
             .table
             .allocate_seq()
@@ -436,6 +444,7 @@ impl Sender {
             path: to.path,
             session,
             timing,
+            wait: None,
             cluster: cx.cluster,
         };
         request.write_transmission(now, transmission, &cx.config, &mut self.buffers, &mut emit);
@@ -500,10 +509,11 @@ impl Sender {
 
         let wait = self.rtt.timeout();
         let was_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
-        // A sessionless request could be executed twice. A watched read is known to be running, and
-        // a copy could start it on another node.
+        // A sessionless request could be executed twice. A watched or waiting read is at one node,
+        // and a copy could start it on another.
         let ids = self.requests.matching_ids(|request| {
-            was_sent(request) && !request.is_backing_off() && !request.is_watched()
+            let has_node = request.is_watched() || request.role().is_waiting();
+            was_sent(request) && !request.is_backing_off() && !has_node
         });
         for id in ids {
             let Some(request) = self.requests.find_mut(id) else {
@@ -579,9 +589,11 @@ impl Sender {
             DownloadState::Ended => {}
         }
 
-        // This timer ends a wait that we chose, so it must not count as a timeout or shrink the
-        // windows.
-        if request.is_backing_off() || request.is_released() {
+        if request.role().is_waiting() {
+            self.handle_waiting_timer(now, id, sessions, cx);
+        } else if request.is_backing_off() || request.is_released() {
+            // This timer ends a wait that we chose, so it must not count as a timeout or shrink the
+            // windows.
             let wait = request.retransmit_timeout();
             self.retransmit(now, id, Part::Whole, wait, sessions, cx);
         } else {
@@ -624,6 +636,10 @@ impl Sender {
             return notice == Notice::Queued
                 && started_at.since(request.first_sent()) >= SLOW_READ
                 && self.downloads.on_pull_queued(now, id);
+        }
+
+        if request.role().is_waiting() {
+            return self.handle_waiting_notice(now, id, notice, sessions, cx);
         }
 
         let timeouts = request.timeouts();
@@ -759,6 +775,7 @@ impl Sender {
             path: Path::Reader(node),
             session: sessions.table.extension(request.role(), &cx.config),
             timing: Some(timing),
+            wait: None,
             cluster: cx.cluster,
         };
         let mut emit = |packet| cx.output.send(Target::Address(node), packet);
@@ -1079,7 +1096,13 @@ impl Sender {
         if !role.is_admin() {
             self.last_heard_at = now;
             let load = timing.map(Timing::load).unwrap_or_default();
-            self.routing.on_reply(now, from, load, request, &cx.config);
+            // The time for which a node holds a read says nothing about that node.
+            let response_time = match self.rtt.smoothed() {
+                Some(usual) if role.is_waiting() => usual,
+                _ => now.since(request.first_sent()),
+            };
+            self.routing
+                .on_reply(now, from, (response_time, load), request, &cx.config);
             if request.is_watched() {
                 self.routing.on_slow_reply(from);
             }
@@ -1195,6 +1218,10 @@ impl Sender {
 
         cx.counters.drops += 1;
         self.last_heard_at = now;
+        if request.role().is_waiting() {
+            self.stop_waiting(now, id, sessions, cx);
+            return;
+        }
         // Only a sessionless operation can fail here. With a session, another node may still order
         // the request, so a DROP doesn't mean that it won't be executed.
         if matches!(request.role(), Role::Plain { .. }) {
@@ -1306,7 +1333,9 @@ impl Sender {
         // A late copy could still be executed. If `SET x 1` times out and a direct read then finds
         // the old value, the write must not appear afterwards. So reads go through the log until
         // one of our entries has fenced it.
-        if let Role::Session { client, seq } = role {
+        if let Role::Session { client, seq } = role
+            && !role.is_waiting()
+        {
             sessions.table.on_abandoned(client, seq);
         }
 
@@ -1376,6 +1405,7 @@ impl Sender {
                 seq,
                 submitted,
                 order,
+                waiting,
                 ..
             }) = request.take_operation(position)
         {
@@ -1400,6 +1430,7 @@ impl Sender {
                     from,
                     attempts,
                     submitted,
+                    has_waited: waiting.is_some(),
                 };
                 cx.output.complete(completion, &mut cx.counters);
             }

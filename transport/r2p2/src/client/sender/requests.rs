@@ -18,8 +18,9 @@ pub(crate) struct Requests {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
     spare_buffers: Vec<VecDeque<Operation>>,
-    /// Operations, excluding admin and internal requests.
+    /// Operations, excluding waiting reads, and admin and internal requests.
     in_flight: usize,
+    waiting: usize,
     admin_in_flight: usize,
     /// The [`Operation::send_order`] of the next operation.
     next_send_order: u64,
@@ -69,6 +70,7 @@ impl Requests {
             vacant: Vec::new(),
             spare_buffers: Vec::new(),
             in_flight: 0,
+            waiting: 0,
             admin_in_flight: 0,
             next_send_order: 0,
             rids: Rids::new(first_rid, rid_count),
@@ -86,6 +88,10 @@ impl Requests {
 
     pub(crate) const fn in_flight(&self) -> usize {
         self.in_flight
+    }
+
+    pub(crate) const fn waiting(&self) -> usize {
+        self.waiting
     }
 
     pub(crate) const fn admin_in_flight(&self) -> usize {
@@ -263,7 +269,9 @@ impl Requests {
         if self.oldest.is_none_or(|oldest| self.find(oldest).is_none()) {
             self.oldest = self
                 .iter()
-                .filter(|(_, request)| request.role().is_operation())
+                .filter(|(_, request)| {
+                    request.role().is_operation() && !request.role().is_waiting()
+                })
                 .map(|(slot, _)| slot.id)
                 .min();
         }
@@ -385,7 +393,7 @@ impl Requests {
         let tracked = [
             self.timers.len(),
             self.rids.len() + self.detached.len(),
-            self.in_flight,
+            self.in_flight + self.waiting,
             self.admin_in_flight,
         ];
         let counted = [timers, self.len(), in_flight, admin];
@@ -410,6 +418,7 @@ impl Requests {
 
     const fn in_flight_count_mut(&mut self, role: Role) -> Option<&mut usize> {
         match role {
+            _ if role.is_waiting() => Some(&mut self.waiting),
             Role::Session { .. } | Role::Plain { .. } => Some(&mut self.in_flight),
             Role::Admin { .. } => Some(&mut self.admin_in_flight),
             Role::Open { .. } | Role::Update { .. } => None,

@@ -4,12 +4,14 @@ mod sacks;
 mod table;
 mod updates;
 
+use bytes::Bytes;
+
 use super::config::ClientConfig;
 use super::context::{Context, Datagram};
 use super::ids::RequestId;
 use super::request::Role;
 use crate::Instant;
-use crate::wire::Header;
+use crate::wire::{Header, Items, Session};
 
 pub use inbox::Notification;
 pub(crate) use table::{Current, SessionTable};
@@ -108,6 +110,21 @@ impl Sessions {
         // In an event, the rid field labels the leader's retransmission round. Clear it so that
         // packets from different rounds reassemble into one event.
         self.updates.record_label(now, header.rid);
+        if header.extensions.bundle.is_some() {
+            let Some(items) = Items::of_packet(header, payload) else {
+                cx.counters.messages_ignored += 1;
+                return;
+            };
+            for item in items {
+                let seq = session.seq + u64::from(item.offset);
+                // A slice would keep the whole packet alive, which the inbox doesn't count.
+                let body = (item.status.is_none() && item.body.len() <= cx.config.reply_max)
+                    .then(|| Bytes::copy_from_slice(&payload[item.body]));
+                self.receive_event(datagram, Session { seq, ..session }, body, cx);
+            }
+            return;
+        }
+
         let unlabeled = Header { rid: 0, ..*header };
         match cx.reassembler.accept_parsed(now, from, &unlabeled, payload) {
             // Events are numbered from 1, so seq 0 marks a probe from the leader.
@@ -122,14 +139,24 @@ impl Sessions {
                     None => Some(message.body),
                     Some(_) => None,
                 };
-                if self.updates.receive(now, session, header.rid, body) {
-                    cx.counters.messages_received += 1;
-                } else {
-                    cx.counters.messages_duplicated += 1;
-                }
+                self.receive_event(datagram, session, body, cx);
             }
             Ok(None) => {}
             Err(reject) => cx.counters.rejected.count(&reject),
+        }
+    }
+
+    fn receive_event(
+        &mut self,
+        &Datagram { now, header, .. }: &Datagram<'_>,
+        session: Session,
+        body: Option<Bytes>,
+        cx: &mut Context,
+    ) {
+        if self.updates.receive(now, session, header.rid, body) {
+            cx.counters.messages_received += 1;
+        } else {
+            cx.counters.messages_duplicated += 1;
         }
     }
 }

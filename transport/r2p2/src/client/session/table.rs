@@ -6,6 +6,8 @@ use crate::client::ids::RequestId;
 use crate::client::request::Role;
 use crate::{Instant, wire};
 
+const FIRST_WAITING_SEQ: u64 = wire::Session::FIRST_WAITING_SEQ;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Current {
     Closed,
@@ -29,6 +31,9 @@ pub(crate) struct Session {
     keeps_order: bool,
     /// The seq of the latest ordered write, or 0.
     last_ordered: u64,
+    /// The waiting reads in flight. Their seqs are outside of the window, which they would pin.
+    waiting: usize,
+    next_waiting_seq: u64,
 }
 
 /// Abandoned operations whose late copies the servers may still execute.
@@ -53,6 +58,8 @@ impl Session {
             given_up: None,
             keeps_order: false,
             last_ordered: 0,
+            waiting: 0,
+            next_waiting_seq: FIRST_WAITING_SEQ,
         }
     }
 
@@ -135,6 +142,11 @@ impl Session {
 
     #[inline]
     pub(crate) fn complete(&mut self, seq: u64) {
+        if seq >= FIRST_WAITING_SEQ {
+            self.waiting -= 1;
+            return;
+        }
+
         let has_ended = seq
             .checked_sub(self.first_unacked)
             .and_then(|offset| usize::try_from(offset).ok())
@@ -183,12 +195,17 @@ impl Session {
         });
     }
 
+    const fn is_used(&self) -> bool {
+        self.outstanding + self.waiting > 0
+    }
+
     const fn is_unfenced(&self) -> bool {
         self.unfenced.is_some()
     }
 
     pub(crate) fn was_allocated(&self, seq: u64) -> bool {
-        seq >= 1 && seq < self.first_unacked + self.completed.len() as u64
+        (1..self.first_unacked + self.completed.len() as u64).contains(&seq)
+            || (FIRST_WAITING_SEQ..self.next_waiting_seq).contains(&seq)
     }
 
     const fn extension(&self, seq: u64) -> wire::Session {
@@ -315,6 +332,16 @@ impl SessionTable {
         })
     }
 
+    /// Returns `None` if the next read must go through the log, to fence abandoned operations.
+    pub(crate) fn allocate_waiting_seq(&mut self) -> Option<Role> {
+        let client = self.current_id()?;
+        let session = self.get_mut(client).filter(|it| !it.is_unfenced())?;
+        let seq = session.next_waiting_seq;
+        session.next_waiting_seq += 1;
+        session.waiting += 1;
+        Some(Role::Session { client, seq })
+    }
+
     /// Records that a request, first sent at `sent`, was logged and answered. Updates have seq 0.
     pub(crate) fn on_ordered(&mut self, client: u64, seq: u64, sent: Instant) {
         if let Some(session) = self.get_mut(client) {
@@ -334,7 +361,7 @@ impl SessionTable {
             // A session that we have left stays until its operations complete. They can't move to
             // the next one, which wouldn't recognize them as duplicates.
             self.sessions
-                .retain(|session| session.client != client || session.outstanding > 0);
+                .retain(|session| session.client != client || session.is_used());
         }
     }
 
@@ -402,7 +429,7 @@ impl SessionTable {
             } else if let Role::Session { client, seq } = role {
                 let is_known = self
                     .get(client)
-                    .is_some_and(|session| session.is_outstanding(seq));
+                    .is_some_and(|session| role.is_waiting() || session.is_outstanding(seq));
                 invariant!(
                     is_known,
                     "seq {seq} of session {client} is in flight but not outstanding"
@@ -426,7 +453,7 @@ impl SessionTable {
         for session @ &Session { client, .. } in &self.sessions {
             session.check(window)?;
             invariant!(
-                session.outstanding > 0 || self.current_id() == Some(client),
+                session.is_used() || self.current_id() == Some(client),
                 "the unused session {client} is kept"
             );
         }
@@ -434,7 +461,7 @@ impl SessionTable {
         let outstanding: usize = self
             .sessions
             .iter()
-            .map(|session| session.outstanding)
+            .map(|session| session.outstanding + session.waiting)
             .sum();
         invariant!(
             outstanding == operations,

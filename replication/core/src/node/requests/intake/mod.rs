@@ -15,7 +15,7 @@ use r2p2::server::{
 };
 use r2p2::wire::{
     Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Retry,
-    Session, write_drop_for,
+    Session, Wait, write_drop_for,
 };
 use r2p2::{Address, Instant};
 
@@ -38,6 +38,8 @@ use crate::panics::catch;
 use crate::requests::unordered::Arrival;
 use crate::service::{Class, DESCRIPTOR_LEN_MAX, Rules};
 
+const PACKING_SLOTS: usize = 1024;
+
 pub(crate) struct Intake {
     config: Arc<NodeConfig>,
     server: Server,
@@ -50,6 +52,9 @@ pub(crate) struct Intake {
     quota: QuotaGate,
     group_socket: SocketQueue,
     unicast_socket: SocketQueue,
+    /// Some of the sessions, each with its key, that the applier knows to pack events for. Every
+    /// acknowledgement repeats that, so most needn't be passed on.
+    packing: Box<[(u64, u64)]>,
 }
 
 /// Separates real queueing in a socket from time that the reading thread spent waiting for a CPU.
@@ -114,6 +119,7 @@ pub(crate) struct Admission {
 pub(crate) enum Incoming {
     Request(Via, ClientRequest),
     DirectRead(ClientRequest),
+    WaitingRead(Box<(ClientRequest, Wait)>),
     /// Asks whether a read is still in progress.
     Poll {
         head: RequestHead,
@@ -163,6 +169,7 @@ impl Intake {
             quota: QuotaGate::default(),
             group_socket: SocketQueue::new(now),
             unicast_socket: SocketQueue::new(now),
+            packing: vec![(0, 0); PACKING_SLOTS].into(),
         }
     }
 
@@ -306,6 +313,9 @@ impl Intake {
         }
 
         let mut head = RequestHead::new(from, rid, extensions);
+        if extensions.packs {
+            self.note_packing(&head, cx.out);
+        }
         // A session request that names an entry asks for more of that entry's reply.
         if let (Some(_), Some(index)) = (session, extensions.entry_index) {
             // A poll has its own number in place of the index.
@@ -347,11 +357,17 @@ impl Intake {
             if request.policy == Policy::LoadBalanced && !cx.raft.is_leader() {
                 return None;
             }
-            return Some(Incoming::DirectRead(ClientRequest {
+            let read = ClientRequest {
                 arrival,
                 head,
                 body: request.body,
-            }));
+            };
+            return Some(match extensions.wait {
+                Some(wait) if extensions.bundle.is_none() => {
+                    Incoming::WaitingRead(Box::new((read, wait)))
+                }
+                _ => Incoming::DirectRead(read),
+            });
         }
 
         // Without a log, no request needs an identity.
@@ -367,7 +383,12 @@ impl Intake {
         }
 
         if session.is_some_and(is_out_of_range) {
-            cx.counters().requests_refused_invalid_session += 1;
+            if extensions.wait.is_some() {
+                // It can't be a direct read here, so its client must send an ordinary one.
+                self.refuse(&head, cx.out);
+            } else {
+                cx.counters().requests_refused_invalid_session += 1;
+            }
             return None;
         }
 
@@ -385,6 +406,15 @@ impl Intake {
                 body: request.body,
             },
         ))
+    }
+
+    #[cold]
+    fn note_packing(&mut self, head: &RequestHead, out: &mut Outbox) {
+        let (client, key) = (head.session.map_or(0, |it| it.client), head.key);
+        let slot = &mut self.packing[client as usize % PACKING_SLOTS];
+        if client != 0 && std::mem::replace(slot, (client, key)) != (client, key) {
+            out.apply(Work::Packs { client, key });
+        }
     }
 
     /// Whether a request is a read from a session that may bypass the log.
@@ -830,6 +860,8 @@ fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
         && request.body.len() <= usize::from(u16::MAX)
         && head.items(&request.body).is_some()
 }
+
+const _: () = assert!(Session::FIRST_WAITING_SEQ >= NUMBER_MAX);
 
 /// Whether a session's numbers are larger than any group assigns, and could overflow in arithmetic.
 #[inline]

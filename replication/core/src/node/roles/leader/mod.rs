@@ -569,12 +569,13 @@ impl Leader {
             replicator.followers().in_step_count(),
         );
 
+        let now = cx.now;
         let is_commit_awaited = |notified, commit| {
             orderer.pending() > 0
                 || orderer
                     .repliers()
                     .is_reply_owed_by_others(config.me.node(), notified, commit)
-                || read_indexes.is_commit_awaited(notified, commit)
+                || read_indexes.is_commit_awaited(now, notified, commit)
         };
         replicator.replicate(time, is_commit_awaited, aggregation, cx);
         aggregation.report_persisted(applied, peers, cx);

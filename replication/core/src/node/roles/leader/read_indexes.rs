@@ -9,6 +9,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use super::replicator::Followers;
+use crate::applier::WAIT_MAX;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::message::{Message, ReadIndex, ReadQuery, ReadRound};
@@ -35,6 +36,8 @@ pub(crate) struct ReadIndexes {
     highest_read_index: LogIndex,
     /// Highest read index sent to a follower.
     highest_sent_index: LogIndex,
+    /// Until then, a follower may be holding reads that any write can wake.
+    awaits_commits_until: Instant,
     last_proposed_entry: LogIndex,
 }
 
@@ -56,6 +59,7 @@ impl ReadIndexes {
             confirmed_rounds: BTreeMap::new(),
             highest_read_index: 0,
             highest_sent_index: 0,
+            awaits_commits_until: Instant::ZERO,
             last_proposed_entry: 0,
         }
     }
@@ -78,6 +82,9 @@ impl ReadIndexes {
         };
         let index = if query.needs_entry { last + 1 } else { last };
         self.highest_read_index = self.highest_read_index.max(index);
+        if query.awaits_commits && from != self.me {
+            self.awaits_commits_until = cx.now + WAIT_MAX;
+        }
 
         // The round in flight won't do. Followers may have confirmed it and then elected a leader
         // that committed a write, all before this read arrived.
@@ -266,8 +273,14 @@ impl ReadIndexes {
 
     /// Whether a follower that knows only `notified_commit` needs `commit` to answer its reads.
     /// Only the highest read index is tracked, so lower ones may wait for it too.
-    pub(super) fn is_commit_awaited(&self, notified_commit: LogIndex, commit: LogIndex) -> bool {
-        notified_commit < self.highest_sent_index && self.highest_sent_index <= commit
+    pub(super) fn is_commit_awaited(
+        &self,
+        now: Instant,
+        notified_commit: LogIndex,
+        commit: LogIndex,
+    ) -> bool {
+        (notified_commit < self.highest_sent_index && self.highest_sent_index <= commit)
+            || now < self.awaits_commits_until
     }
 
     pub(super) fn set_members(&mut self, members: &[MemberId]) {
@@ -306,6 +319,7 @@ mod tests {
             let query = ReadQuery {
                 number,
                 needs_entry,
+                awaits_commits: false,
             };
             self.leader
                 .handle_read_query(member(node), 7, query, context!(self.parts, START));

@@ -157,7 +157,8 @@ pub(super) fn execute_first(
     };
 
     let is_tick = committed.is_some_and(|it| it.entry.kind == EntryKind::Tick);
-    let tick_started_at = is_tick.then(|| clock.now());
+    let is_waiting_read = matches!(work, Work::Query(read) if read.wait.is_some());
+    let timed_since = (is_tick || is_waiting_read).then(|| clock.now());
     let result = jobs.execute(applier, send, &mut should_continue);
     if is_sampled {
         // Otherwise the end of the lap would charge the whole bundle to its last operation.
@@ -169,8 +170,10 @@ pub(super) fn execute_first(
         return Ok(None);
     }
 
-    if let Some(at) = tick_started_at {
-        applier.record_tick_duration(clock.now().since(at));
+    match timed_since {
+        Some(at) if is_tick => applier.record_tick_duration(clock.now().since(at)),
+        Some(at) => applier.record_waiting_time(clock.now().since(at)),
+        None => {}
     }
     Ok(stage_times)
 }

@@ -8,18 +8,31 @@
 //! | Call a cluster | `CounterClient::connect(&options)?` | [`Client`] |
 //! | Call it from tasks | `AsyncCounterClient::connect(&options)?` | `AsyncClient` |
 //! | Retry a write safely | `counter.idempotent("order-7")` | [`Idempotent`] |
+//! | Wait for news | `counter.waiting()` | [`Waiting`] |
+//! | Follow a read's latest value | `counter.watch()` | That of the client, in a [`Watch`] |
 //! | Read an embedded node's replica | [`node.stale()`](crate::Node::stale) | [`Stale`] |
 //! | Test the service | `CounterClient::from(Harness::new(Counter::default))` | [`Harness`] |
 //! | Test it as another client | [`counter.in_session(ada)`](Harness::in_session) | [`InSession`] |
 //!
 //! A client dereferences to its channel, so `counter.position()` works too. If the service has a
-//! method of the same name, write `(*counter).position()` for the channel's.
+//! method of the same name, write `(*counter).position()` for the channel's. A method called
+//! `waiting` or `watch` wins too. Then write `CounterClient::from(Waiting::new(&mut *counter))` or
+//! `CounterClientWatch::from(&mut *counter)`, and for an async client, pass `(*counter).clone()`.
 //!
 //! You only need the traits in this module for code that works with any channel, or to implement
 //! your own, such as one that retries.
 
+#[cfg(feature = "tokio")]
+mod async_watch;
+mod waiting;
+mod watch;
+
 use hovercraft_core::{Position, Service};
 
+#[cfg(feature = "tokio")]
+pub use self::async_watch::AsyncWatch;
+pub use self::waiting::Waiting;
+pub use self::watch::Watch;
 use crate::testing::{Harness, Session};
 use crate::{CallError, Client, Node};
 
