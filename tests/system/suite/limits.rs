@@ -33,6 +33,8 @@ Scheduled work | replication/core applier/scheduler/mod WINDOW_MAX
 Retransmitted reads | replication/core node/requests/retried_reads READS_MAX REMEMBER_FOR
 Views for slow reads | replication/core service/table/layers VIEW_DEPTH_MAX
 Slow reads waiting | replication/core applier/slow_reads WAITING_MAX
+Waiting reads per node | replication/core node/requests/waiting_reads READS_MAX BYTES_MAX
+Keys that a read | replication/core service/wakes READ_KEYS_MAX WOKEN_KEYS_MAX
 Local reads | replication/core node/requests/local_reads LOCAL_READS_MAX EXECUTING_MAX
 Methods in a status | replication/runtime metrics/telemetry/methods REPORTED_MAX
 Batches queued | replication/runtime node/group/execution/threaded/mod BATCHES_MAX
