@@ -339,6 +339,13 @@ impl Divergence {
         matches!(self.field_status.at_stop, HashAtStop::Done)
     }
 
+    /// Lets a stop go ahead without the hash of a state that is about to be replaced.
+    pub(super) fn skip_fields_for_stop(&mut self, hashed: LogIndex) {
+        if matches!(self.field_status.at_stop, HashAtStop::Requested(index) if index == hashed) {
+            self.field_status.at_stop = HashAtStop::Done;
+        }
+    }
+
     pub(super) fn request_digest_from(
         &mut self,
         index: LogIndex,

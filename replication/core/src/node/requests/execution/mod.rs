@@ -941,9 +941,10 @@ impl Execution {
         if !self.is_verified() {
             return false;
         }
-        // A member that lacks the verdict may have executed the call. It would take the difference
-        // for one between builds, and hold its state until an operator acts.
+        // A member without the verdict may have executed the call. It would take the difference for
+        // one between builds, and hold its state until an operator acts.
         if cx.raft.log().has_later_decision(digest.index) {
+            self.divergence.skip_fields_for_stop(digest.index);
             return false;
         }
         let hash = digest.to_comparable(self.config.build_info());
