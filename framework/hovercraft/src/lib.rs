@@ -133,8 +133,8 @@ pub mod feed;
 pub mod internal;
 pub mod methods;
 pub mod node;
-#[cfg(feature = "program")]
 mod pause;
+#[cfg(feature = "program")]
 mod program;
 pub mod service;
 #[cfg(feature = "simulator")]

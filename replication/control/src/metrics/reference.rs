@@ -169,6 +169,8 @@ const EXPORTED: &[&str] = &[
     "hovercraft_node_local_reads_refused_total",
     "hovercraft_node_reads_withdrawn_total",
     "hovercraft_node_requests_throttled_total",
+    "hovercraft_node_waiting_reads_not_held_total",
+    "hovercraft_node_waiting_reads_received_total",
     "hovercraft_node_waits_for_checkpoints_total",
     "hovercraft_service_metrics_up",
     "hovercraft_socket_ring_received_datagrams_total",

@@ -74,6 +74,9 @@ pub(crate) fn repeat(keys: &Keys) {
 pub fn wake<K: Serialize + ?Sized>(key: &K) {
     if RECORDING.get() == Some(Recording::Writes) {
         add(hash_of(key), WOKEN_KEYS_MAX);
+    } else {
+        // If the key's `Serialize` panics, the write must fail on the nodes without reads too.
+        _ = postcard::serialized_size(key);
     }
 }
 

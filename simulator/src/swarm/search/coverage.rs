@@ -273,6 +273,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("reads reported as in progress", "in_progress_sent"),
     ("queued reads withdrawn", "reads_withdrawn"),
     ("direct reads", "direct_reads_received"),
+    ("waiting reads", "waiting_reads_received"),
     (
         "direct reads postponed for the time",
         "direct_reads_postponed",

@@ -46,9 +46,14 @@ fn a_stream_has_each_new_result_and_resumes_without_a_repeat() {
         id.clone()
     };
     let old = expect(1);
+    let whole = r#"{"Balances": {"accounts": ["ada"]}}"#;
+    let mut whole = server.begin("POST /watch HTTP/1.1", whole).1;
+    assert_eq!(whole.next().2, json!({ "Balances": [{ "Ok": 1 }] }));
     deposit("bob", 7);
     deposit("ada", 2);
     let current = expect(3);
+    assert_eq!(whole.next().2, json!({ "Balances": [{ "Ok": 3 }] }));
+    drop(whole);
 
     let mut resumed = [&old, &current].map(|id| open(&server, BALANCE, id));
     assert_eq!(resumed[0].next().2, json!([{ "Ok": 3 }]));

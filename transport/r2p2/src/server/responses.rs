@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::response_head;
 use crate::Shares;
 use crate::message::{MessageHead, TooLong, write_chosen_packets};
-use crate::wire::{Extensions, Pull, UNASKED_PACKETS};
+use crate::wire::{Extensions, Pull, Session, UNASKED_PACKETS};
 
 /// Default memory limit for retained responses. For comparison, a replicated reply is at most 16
 /// MiB.
@@ -22,7 +22,8 @@ const RESPONSE_COST: usize = 512;
 ///
 /// A response is dropped once a later one shows that the client has acknowledged it. At the
 /// [limit](Self::with_limit), responses are evicted in LRU order, starting with client keys that
-/// use at least an average share, and their clients retransmit the request.
+/// use at least an average share, and their clients retransmit the request. Responses to waiting
+/// reads go first, because no client acknowledges those.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,
@@ -47,6 +48,10 @@ struct ResponseId {
 }
 
 impl ResponseId {
+    fn has_waited(&self) -> bool {
+        self.seq >= Session::FIRST_WAITING_SEQ
+    }
+
     fn of(extensions: &Extensions) -> Option<Self> {
         let session = extensions.session?;
         let key = extensions.key.map_or(0, |key| key.number);
@@ -212,7 +217,7 @@ impl Responses {
             && let Some(old) = self.eviction_candidate()
         {
             self.remove(old);
-            self.evicted += 1;
+            self.evicted += u64::from(!old.has_waited());
         }
 
         // The timing would be stale by the time a packet is pulled.
@@ -230,18 +235,17 @@ impl Responses {
         );
     }
 
-    /// Picks the least recently used response, preferring heavy client keys.
+    /// Picks the least recently used response, preferring waiting reads and heavy client keys.
     ///
     /// The search is bounded because it runs for every new response while we're full.
     fn eviction_candidate(&self) -> Option<ResponseId> {
         const SEARCH_MAX: usize = 64;
 
-        let heavy = self
-            .lru_order
-            .values()
-            .take(SEARCH_MAX)
-            .find(|old| self.bytes.is_heavy(old.key));
-        heavy.or_else(|| self.lru_order.values().next()).copied()
+        let oldest = || self.lru_order.values().take(SEARCH_MAX);
+        (oldest().find(|old| old.has_waited()))
+            .or_else(|| oldest().find(|old| self.bytes.is_heavy(old.key)))
+            .or_else(|| oldest().next())
+            .copied()
     }
 
     fn remove(&mut self, id: ResponseId) {
@@ -256,7 +260,7 @@ impl Responses {
 mod tests {
     use super::*;
     use crate::server::write_response;
-    use crate::wire::{ClientKey, Session};
+    use crate::wire::ClientKey;
 
     fn named(key: u64, seq: u64, first_unacked: u64) -> Extensions {
         let session = Some(Session {
@@ -312,6 +316,17 @@ mod tests {
         );
         assert_eq!(pulled.unwrap(), [0, 33, last].map(|at| whole[at].clone()));
         assert_eq!(pull(&mut responses, named(6, 1, 1), &[0]), None);
+    }
+
+    #[test]
+    fn a_subscriber_does_not_evict_the_response_to_a_write() {
+        let mut responses = Responses::new(1000).with_limit(100_000);
+        let seqs = (Session::FIRST_WAITING_SEQ..).take(100);
+        for seq in std::iter::once(1).chain(seqs) {
+            send(&mut responses, named(5, seq, 1), &[0; 5000]);
+        }
+        assert!(pull(&mut responses, named(5, 1, 1), &[0]).is_some());
+        assert_eq!(responses.evicted(), 0);
     }
 
     #[test]

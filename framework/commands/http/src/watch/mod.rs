@@ -10,8 +10,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
+use hovercraft_commands::methods::JsonMethod;
 use hovercraft_runtime::client::{Class, Waiter};
-use tokio::sync::OnceCell;
+use tokio::sync::SetOnce;
+use tokio::task::AbortHandle;
 
 use self::subject::News;
 pub(crate) use self::subject::Subject;
@@ -23,8 +25,9 @@ use crate::sse::COMMENT;
 use crate::state::State;
 use crate::sync::lock;
 
-/// The client key, the request, and the id of the last event unless that is part of the request.
-type ReadName = (KeyFile, Bytes, Option<String>);
+/// The client key, the method that formats the events, the request, and the id of the last event
+/// unless that is part of the request.
+type ReadName = (KeyFile, Option<&'static str>, Bytes, Option<String>);
 
 /// The waiting reads that streams without a session can join.
 #[derive(Default)]
@@ -33,8 +36,10 @@ pub(crate) struct SharedReads(Mutex<BTreeMap<ReadName, Weak<SharedRead>>>);
 struct SharedRead {
     state: Arc<State>,
     name: ReadName,
-    /// The error is the stream's last event. If the stream that fills this leaves, another does.
-    result: OnceCell<Result<Update, Bytes>>,
+    /// The error is the stream's last event.
+    result: Arc<SetOnce<Result<Update, Bytes>>>,
+    /// No stream can make the read, because one with a stalled connection isn't polled.
+    task: AbortHandle,
 }
 
 #[derive(Clone)]
@@ -45,18 +50,29 @@ struct Update {
 }
 
 impl SharedRead {
-    fn join(state: &Arc<State>, name: ReadName) -> Arc<Self> {
-        let mut reads = lock(&state.shared_reads().0);
+    fn join(follower: &Follower, call: Call) -> Arc<Self> {
+        let (key, last_id) = (follower.caller.key().clone(), follower.last_id.clone());
+        let name = (
+            key,
+            call.method().map(JsonMethod::name),
+            call.request(),
+            last_id,
+        );
+        let mut reads = lock(&follower.state.shared_reads().0);
         let known = reads.get(&name).and_then(Weak::upgrade);
         // A result may be old by now, if a slow stream has yet to take it.
         if let Some(read) = known.as_ref().filter(|read| !read.result.initialized()) {
             return Arc::clone(read);
         }
 
+        let result = Arc::new(SetOnce::new());
+        let (reader, cell) = (follower.clone(), Arc::clone(&result));
+        let task = tokio::spawn(async move { _ = cell.set(reader.wait_for_news(&call).await) });
         let read = Arc::new(Self {
-            state: Arc::clone(state),
+            state: Arc::clone(&follower.state),
             name: name.clone(),
-            result: OnceCell::new(),
+            result,
+            task: task.abort_handle(),
         });
         reads.insert(name, Arc::downgrade(&read));
         // Dropping `known` may need the lock.
@@ -67,6 +83,7 @@ impl SharedRead {
 
 impl Drop for SharedRead {
     fn drop(&mut self) {
+        self.task.abort();
         let mut reads = lock(&self.state.shared_reads().0);
         if (reads.get(&self.name)).is_some_and(|read| read.strong_count() == 0) {
             reads.remove(&self.name);
@@ -75,6 +92,7 @@ impl Drop for SharedRead {
 }
 
 /// One stream's position.
+#[derive(Clone)]
 struct Follower {
     state: Arc<State>,
     caller: Caller,
@@ -153,14 +171,8 @@ impl Follower {
     async fn next_update(&self) -> Result<Update, Bytes> {
         let call = (self.subject.call(self.budget())).map_err(Problem::into_event)?;
         if self.session.is_none() {
-            let name = (
-                self.caller.key().clone(),
-                call.request(),
-                self.last_id.clone(),
-            );
-            let shared = SharedRead::join(&self.state, name);
-            let result = shared.result.get_or_init(|| self.wait_for_news(&call));
-            let update = result.await.clone()?;
+            let shared = SharedRead::join(self, call.clone());
+            let update = shared.result.wait().await.clone()?;
             // The value may have been here before, and the read may have started back then.
             let index_of = |reply: &Option<(u64, _)>| reply.as_ref().map(|(index, _)| *index);
             if index_of(&update.reply) >= index_of(&self.last_reply) {

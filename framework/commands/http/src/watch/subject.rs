@@ -14,6 +14,7 @@ use crate::call::{Budget, Call};
 use crate::problem::Problem;
 use crate::sse::{encode_event, event_data};
 
+#[derive(Clone)]
 pub(crate) enum Subject {
     /// The latest result of one request.
     Value(Call),

@@ -27,6 +27,8 @@ const BYTES_MAX: usize = 16 << 20;
 /// Waiting reads get one part in this many of the applier's time, after a burst.
 const TIME_PARTS: u32 = 4;
 const BURST: Duration = Duration::from_millis(5);
+/// One slow run, or a stall of the machine, stops the other reads for no longer than this.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// What a request and its reply cost the node besides the read's own time.
 const REPLY_COST: Duration = Duration::from_micros(20);
 /// The same for a run that ends without a reply.
@@ -171,6 +173,7 @@ impl WaitingReads {
     pub(crate) fn handle_report(&mut self, now: Instant, report: WaitReport) {
         self.round.busy += report.busy;
         self.time.charge(now, report.busy * TIME_PARTS);
+        self.time.0 = self.time.0.min(now + PAUSE_MAX);
 
         for event in report.events {
             match event {
@@ -434,6 +437,18 @@ mod tests {
             assert_eq!(admit(&mut reads, 1, fitting + 1, len), fitting);
             assert_eq!(reads.check(), Ok(()));
         }
+    }
+
+    #[test]
+    fn a_stall_pauses_the_reads_for_a_second_at_most() {
+        let mut reads = WaitingReads::default();
+        let report = WaitReport {
+            busy: Duration::from_secs(3),
+            ..WaitReport::default()
+        };
+        reads.handle_report(Instant::ZERO, report);
+        let is_blocked = |after| (reads.time.blocked_until(Instant::ZERO + after, BURST)).is_some();
+        assert_eq!([PAUSE_MAX / 2, PAUSE_MAX].map(is_blocked), [true, false]);
     }
 
     #[test]
