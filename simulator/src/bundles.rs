@@ -45,24 +45,44 @@ pub fn packets(packet: Bytes) -> Vec<Bytes> {
         return vec![packet];
     }
 
-    let mut packets = Vec::new();
-    for (header, body) in operations(&packet) {
-        let head = MessageHead {
-            kind: header.kind,
-            policy: header.policy,
-            rid: header.rid,
-            extensions: header.extensions,
-        };
-        write_packets(&head, body, usize::from(u16::MAX), &mut |single| {
-            packets.push(single)
-        })
-        .expect("an operation from a bundle fits in one packet");
-    }
-    packets
+    let singles = operations(&packet).map(|(header, body)| single_packet(&header, body));
+    singles.collect()
 }
 
-pub(crate) fn has_replies(packet: &[u8]) -> bool {
-    parse_header(packet).is_some_and(|header| header.kind == MessageType::Response)
+/// Like [`packets`], but clears the fields that packed events take from the first of them.
+pub(crate) fn comparable_packets(packet: Bytes) -> Vec<Bytes> {
+    let is_whole_event = |it: Header| it.kind == MessageType::Event && it.first && it.last;
+    if !parse_header(&packet).is_some_and(is_whole_event) {
+        return packets(packet);
+    }
+
+    let events = operations(&packet).map(|(mut header, body)| {
+        header.extensions.entry_index = None;
+        if let Some(session) = &mut header.extensions.session {
+            session.first_unacked = 0;
+        }
+        single_packet(&header, body)
+    });
+    events.collect()
+}
+
+fn single_packet(header: &Header, body: &[u8]) -> Bytes {
+    let head = MessageHead {
+        kind: header.kind,
+        policy: header.policy,
+        rid: header.rid,
+        extensions: header.extensions,
+    };
+    let mut single = Bytes::new();
+    write_packets(&head, body, usize::from(u16::MAX), &mut |it| single = it)
+        .expect("an operation from a bundle fits in one packet");
+    single
+}
+
+/// Whether the packet has replies or events.
+pub(crate) fn is_for_client(packet: &[u8]) -> bool {
+    parse_header(packet)
+        .is_some_and(|header| matches!(header.kind, MessageType::Response | MessageType::Event))
 }
 
 fn parse_header(packet: &[u8]) -> Option<Header> {

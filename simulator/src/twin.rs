@@ -92,7 +92,7 @@ impl Twin {
     /// that prompted the pull yet.
     pub fn expect_packets(&mut self, packets: &[(Address, Bytes)]) {
         for (to, packet) in packets {
-            for single in bundles::packets(packet.clone()) {
+            for single in bundles::comparable_packets(packet.clone()) {
                 *self.expected.packets.entry((*to, single)).or_default() += 1;
             }
         }
@@ -217,7 +217,7 @@ impl Twin {
         }
 
         self.applier.flush(&mut |to, packet| {
-            if bundles::has_replies(&packet) {
+            if bundles::is_for_client(&packet) {
                 self.expected.match_packet(to, packet);
             }
         });
@@ -283,7 +283,7 @@ impl Twin {
 
 impl PendingResults {
     fn match_packet(&mut self, to: Address, packet: Bytes) {
-        for single in bundles::packets(packet) {
+        for single in bundles::comparable_packets(packet) {
             self.match_operation(to, single);
         }
     }

@@ -67,8 +67,9 @@ impl Outcomes {
         self.in_flight.get(&ticket)
     }
 
-    /// Checks the first packet of each transmission of an operation.
-    pub fn check_sent(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
+    /// Checks the first packet of each transmission of an operation. Returns `false` for a
+    /// retransmission.
+    pub fn check_sent(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result<bool> {
         // A waiting read may start over as an ordinary one.
         if header.extensions.wait.is_none()
             && (self.first_packet(ticket)).is_some_and(|it| it.header.extensions.wait.is_some())
@@ -76,6 +77,7 @@ impl Outcomes {
             self.in_flight.remove(&ticket);
         }
 
+        let is_new = !self.in_flight.contains_key(&ticket);
         let FirstPacket {
             header: first,
             sent_at,
@@ -84,14 +86,14 @@ impl Outcomes {
             sent_at: now,
         });
         if header.extensions.session.is_none() && sent_at < now {
-            return self.violation(format!("retransmitted the sessionless {ticket:?}"));
+            self.violation(format!("retransmitted the sessionless {ticket:?}"))?;
         }
         if !refers_to(header, &first) || header.extensions.cluster != first.extensions.cluster {
-            return self.violation(format!(
+            self.violation(format!(
                 "sent {ticket:?} as {header:?}, originally {first:?}"
-            ));
+            ))?;
         }
-        Ok(())
+        Ok(is_new)
     }
 
     /// Records an incoming datagram, and the operations that it must complete.

@@ -136,7 +136,7 @@ impl Restored {
     pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
         self.copy.flush(&mut |to, packet| {
-            if bundles::has_replies(&packet) {
+            if bundles::is_for_client(&packet) {
                 sent.push((to, packet));
             }
         });

@@ -61,6 +61,7 @@ struct Session {
     seqs_in_flight: BTreeSet<u64>,
     highest_seq: u64,
     highest_seq_when_idle: u64,
+    highest_waiting_seq: u64,
     first_unacked_when_idle: u64,
     highest_first_unacked_sent: u64,
     /// Highest first unacknowledged seq known to be in the log.
@@ -147,11 +148,19 @@ impl SessionUse {
         session.highest_first_unacked_sent = session
             .highest_first_unacked_sent
             .max(request.first_unacked);
-        session.highest_seq = session.highest_seq.max(request.seq);
         if is_new && is_direct_read(header, config) {
             session.abandoned_at_last_read = session.abandoned;
         }
+        if header.extensions.wait.is_some() {
+            let is_unused = !is_new || request.seq > session.highest_waiting_seq;
+            session.highest_waiting_seq = session.highest_waiting_seq.max(request.seq);
+            let is_apart = request.seq >= r2p2::wire::Session::FIRST_WAITING_SEQ
+                && is_direct_read(header, config);
+            self.require(is_unused, id, "reused a seq for a second waiting read")?;
+            return self.require(is_apart, id, "sent a waiting read that may enter the log");
+        }
 
+        session.highest_seq = session.highest_seq.max(request.seq);
         let mut is_unused = true;
         if is_new {
             is_unused = request.seq > session.highest_seq_when_idle
@@ -219,6 +228,8 @@ impl SessionUse {
 
         session.seqs_in_flight.remove(&request.seq);
         match outcome {
+            // It can't take effect, so it needs no fence.
+            Outcome::Unknown | Outcome::ClusterReplaced if header.extensions.wait.is_some() => {}
             Outcome::Unknown | Outcome::ClusterReplaced => {
                 session.abandoned = session.abandoned.max(Some(request.seq))
             }

@@ -8,7 +8,7 @@ use thiserror::Error;
 use crate::flight::Party;
 
 /// Result of a check.
-pub type Result = std::result::Result<(), Violation>;
+pub type Result<T = ()> = std::result::Result<T, Violation>;
 
 /// A broken invariant of the protocol or of the service under test.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

@@ -245,11 +245,10 @@ impl ClientHost {
             let ticket = core
                 .ticket_of(&header)
                 .filter(|ticket| is_operation && self.own_fate.is_open(*ticket));
-            let is_new = ticket.is_some_and(|ticket| self.outcomes.first_packet(ticket).is_none());
-
-            if let Some(ticket) = ticket {
-                self.outcomes.check_sent(local, ticket, &header)?;
-            }
+            let is_new = match ticket {
+                Some(ticket) => self.outcomes.check_sent(local, ticket, &header)?,
+                None => false,
+            };
             self.session_use
                 .check_sent(local, &header, body, is_new, core.config())?;
         }

@@ -498,7 +498,7 @@ impl Process {
 
         let first_flushed = drained.replies.len();
         self.applier.flush(&mut |to, packet| {
-            if bundles::has_replies(&packet) {
+            if bundles::is_for_client(&packet) {
                 drained.replies.push((to, packet));
             } else {
                 drained.feedback.push((to, packet));

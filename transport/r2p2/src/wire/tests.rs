@@ -303,7 +303,7 @@ fn padding_and_unknown_extensions_are_skipped() {
         ..Extensions::default()
     };
     assert_eq!(parse_extensions(&[0, 0, 7, 0, 0]), Ok(admin));
-    assert_eq!(parse_extensions(&[16, 2, 7, 0, 7, 0]), Ok(admin));
+    assert_eq!(parse_extensions(&[99, 2, 7, 0, 7, 0]), Ok(admin));
     assert_eq!(
         parse_extensions(&[255, 0, 255, 1, 7, 7, 0]),
         Ok(admin),

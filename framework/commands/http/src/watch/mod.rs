@@ -188,7 +188,12 @@ impl Follower {
             Subject::Feed { .. } => Waiter::series(),
         };
         loop {
-            let update = (self.read(call, &waiter).await).map_err(Problem::into_event)?;
+            // The shared client's session may have ended during the wait. A new one either works,
+            // or shows why not, such as a revoked key.
+            let update = match self.read(call, &waiter).await {
+                Ok(update) => update,
+                Err(_) => (self.read(call, &waiter).await).map_err(Problem::into_event)?,
+            };
             let is_news = match &update.news {
                 News::Value(id, _) => self.last_id.as_ref() != Some(id),
                 News::Page(..) | News::Last(_) => true,

@@ -302,7 +302,8 @@ fn sacks_and_updates_do_not_hide_a_deaf_leader() {
     watch.lose(0.2);
 
     for _ in 0..110 {
-        watch.publish(1, 10, 20);
+        // These are too long to share a packet.
+        watch.publish(1, 10, 800);
         watch.world.run_for(9 * MS);
     }
 
