@@ -85,6 +85,10 @@ pub(crate) fn is_for_client(packet: &[u8]) -> bool {
         .is_some_and(|header| matches!(header.kind, MessageType::Response | MessageType::Event))
 }
 
+pub(crate) fn has_events(packet: &[u8]) -> bool {
+    parse_header(packet).is_some_and(|header| header.kind == MessageType::Event)
+}
+
 fn parse_header(packet: &[u8]) -> Option<Header> {
     Packet::new_checked(packet)
         .and_then(|packet| Header::parse(&packet))

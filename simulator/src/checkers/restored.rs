@@ -7,6 +7,8 @@
 //!
 //! See docs/internals/protocol/invariants.md#same-log-same-state.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Effect, Work};
 use hovercraft_core::service::Machine;
@@ -31,6 +33,11 @@ pub struct Restored {
     /// Index of the restored snapshot, while the copy is following the original.
     restored_index: Option<LogIndex>,
     should_restore_at_flush: bool,
+    /// How many more times the original has sent each event than the copy, since the last flush.
+    /// No snapshot says which sessions get packed events, so they may leave at different times.
+    events: BTreeMap<(Address, Bytes), i64>,
+    /// Whether the original has sent events since the last flush that the copy knows nothing of.
+    has_retransmitted: bool,
 }
 
 impl Restored {
@@ -42,6 +49,8 @@ impl Restored {
             rng,
             restored_index: None,
             should_restore_at_flush: false,
+            events: BTreeMap::new(),
+            has_retransmitted: false,
         }
     }
 
@@ -63,6 +72,7 @@ impl Restored {
         }
 
         self.copy.flush(&mut |_, _| ());
+        self.events.clear();
         let snapshot = original.snapshot();
         self.restored_index = Some(original.applied());
         self.copy
@@ -87,8 +97,7 @@ impl Restored {
         self.should_restore_at_flush = false;
         // A reply address isn't in any snapshot, and the original still has it when it re-executes
         // an entry after a panic, so the copy must always get it too.
-        // Nor is which sessions get packed events.
-        if matches!(work, Work::ReplyAt(..) | Work::Packs { .. }) {
+        if matches!(work, Work::ReplyAt(..)) {
             _ = self.copy.handle(work.clone(), &mut |_, _| ());
             return Ok(());
         }
@@ -107,6 +116,7 @@ impl Restored {
             work,
             Work::Pull { .. } | Work::Probe { .. } | Work::Retransmit { .. }
         ) {
+            self.has_retransmitted = true;
             return Ok(());
         }
         if matches!(work, Work::LocalRead { .. }) {
@@ -117,7 +127,7 @@ impl Restored {
         let found = self
             .copy
             .handle(work.clone(), &mut |to, packet| sent.push((to, packet)));
-        if found != Ok(effect) || sent != packets {
+        if found != Ok(effect) || !self.are_replies_equal(packets, &sent) {
             let index = original.applied();
             return Err(self.violation(format!(
                 "produced {found:?} and {sent:?} at index {index}, expected {packets:?}"
@@ -140,7 +150,11 @@ impl Restored {
                 sent.push((to, packet));
             }
         });
-        if self.restored_index.is_some() && sent != replies {
+        let are_replies_equal = self.are_replies_equal(replies, &sent);
+        let are_events_equal = std::mem::take(&mut self.events).values().all(|it| *it == 0);
+        let are_events_comparable = !std::mem::take(&mut self.has_retransmitted);
+        let is_equal = are_replies_equal && (are_events_equal || !are_events_comparable);
+        if self.restored_index.is_some() && !is_equal {
             return Err(self.violation(format!(
                 "sent {sent:?} at index {}, expected {replies:?}",
                 original.applied()
@@ -151,6 +165,26 @@ impl Restored {
             self.restore(original)?;
         }
         Ok(())
+    }
+
+    /// Compares all packets but the events, which are only counted.
+    fn are_replies_equal(
+        &mut self,
+        original: &[(Address, Bytes)],
+        copy: &[(Address, Bytes)],
+    ) -> bool {
+        let [original, copy] = [(original, 1), (copy, -1)].map(|(packets, sign)| {
+            let (events, replies): (Vec<_>, Vec<_>) = packets
+                .iter()
+                .partition(|(_, packet)| bundles::has_events(packet));
+            for (to, packet) in events {
+                for event in bundles::comparable_packets(packet.clone()) {
+                    *self.events.entry((*to, event)).or_default() += sign;
+                }
+            }
+            replies
+        });
+        original == copy
     }
 
     /// Compares the copy with the original and its current `snapshot`.

@@ -4,7 +4,7 @@
 //! $ cargo bench -p hovercraft-lab --features cli --bench subscribers -- [NODES…]
 //! ```
 //!
-//! Each node is a process of this program, and each subscriber has its own client.
+//! Each node is a process of this program. The subscribers share at most 300 clients.
 
 #![expect(clippy::disallowed_methods, reason = "this times real processes")]
 
@@ -23,8 +23,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 
 const SUBSCRIBERS: u32 = 300;
+/// Enough that the writes' own cost hardly counts.
+const MANY_SUBSCRIBERS: u32 = 3000;
 const EVENTS_PER_WRITE: u32 = 10;
-const WRITES: u32 = 500;
+const PAGES: u32 = 150_000;
 /// Set for the processes that run the service's commands.
 const AS_SERVICE: &str = "AS_SERVICE";
 
@@ -92,31 +94,24 @@ async fn measure(cluster: &Cluster) -> Result<()> {
     let delay = median(delays);
     println!("  from a write's reply to its only subscriber: {delay:.0?}");
 
-    // Each write waits for the one before to be delivered. Otherwise pages would fill up, which
-    // makes an event far cheaper.
-    let mut all = Subscribers::start(cluster, &writer, SUBSCRIBERS).await?;
-    let before = cluster.cpu_seconds()?;
-    for _ in 0..WRITES {
-        writer.trade().await?;
-        all.receive(SUBSCRIBERS * EVENTS_PER_WRITE).await?;
-    }
-    let pages = f64::from(WRITES * SUBSCRIBERS);
-    let spent = cluster.cpu_seconds()?.into_iter().zip(before);
-    let per_page: Vec<f64> = spent
-        .map(|(now, then)| (now - then) * 1e6 / pages)
-        .collect();
+    let mut some = Subscribers::start(cluster, &writer, SUBSCRIBERS).await?;
+    let per_page = some.measure_pages(cluster, &writer).await?;
     let per_event = per_page.iter().sum::<f64>() / f64::from(EVENTS_PER_WRITE);
     println!("  CPU time per event, all nodes: {per_event:.2} µs");
-    println!("  CPU time per page, each node: {per_page:.1?} µs");
 
     let beside = write_back_to_back(&writer).await?;
-    println!("  a write's median: {alone:.0?} alone, {beside:.0?} beside the subscribers");
+    println!("  a write's median: {alone:.2?} alone, {beside:.2?} beside the subscribers");
+    drop(some);
+
+    let mut many = Subscribers::start(cluster, &writer, MANY_SUBSCRIBERS).await?;
+    let per_page = many.measure_pages(cluster, &writer).await?;
+    println!("  CPU time of each node per page for {MANY_SUBSCRIBERS}: {per_page:.1?} µs");
     Ok(())
 }
 
 async fn write_back_to_back(writer: &AsyncTickerClient) -> Result<Duration> {
     let mut latencies = Vec::new();
-    for _ in 0..4 * WRITES {
+    for _ in 0..1000 {
         let start = Instant::now();
         writer.trade().await?;
         latencies.push(start.elapsed());
@@ -131,7 +126,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
 
 /// Dropping this stops them.
 struct Subscribers {
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
     page_lengths: UnboundedReceiver<std::result::Result<usize, String>>,
 }
 
@@ -141,8 +136,10 @@ impl Subscribers {
         let (sender, page_lengths) = unbounded_channel();
         let mut tasks = JoinSet::new();
         let head = Start::After(writer.head().await?);
-        for _ in 0..count {
-            let client = AsyncTickerClient::connect(&cluster.options)?;
+        let clients = (0..count.min(SUBSCRIBERS))
+            .map(|_| AsyncTickerClient::connect(&cluster.options))
+            .collect::<std::result::Result<Vec<_>, _>>()?;
+        for client in clients.into_iter().cycle().take(count as usize) {
             let mut trades = AsyncConsumer::new(client, head, AsyncTickerClient::trades).waiting();
             let sender = sender.clone();
             tasks.spawn(async move {
@@ -154,12 +151,32 @@ impl Subscribers {
         }
 
         let mut subscribers = Self {
-            _tasks: tasks,
+            tasks,
             page_lengths,
         };
         writer.trade().await?;
         subscribers.receive(count * EVENTS_PER_WRITE).await?;
         Ok(subscribers)
+    }
+
+    /// Returns each node's CPU time per page that any node has delivered, in µs.
+    async fn measure_pages(
+        &mut self,
+        cluster: &Cluster,
+        writer: &AsyncTickerClient,
+    ) -> Result<Vec<f64>> {
+        let count = self.tasks.len() as u32;
+        let before = cluster.cpu_seconds()?;
+        // Each write waits for the one before to be delivered. Otherwise pages would fill up, which
+        // makes an event far cheaper.
+        for _ in 0..PAGES / count {
+            writer.trade().await?;
+            self.receive(count * EVENTS_PER_WRITE).await?;
+        }
+        let spent = cluster.cpu_seconds()?.into_iter().zip(before);
+        Ok(spent
+            .map(|(now, then)| (now - then) * 1e6 / f64::from(PAGES))
+            .collect())
     }
 
     async fn receive(&mut self, events: u32) -> Result<()> {
@@ -192,7 +209,8 @@ impl Cluster {
             (status.success().then_some(())).ok_or_else(|| format!("`{words}`: {status}").into())
         };
 
-        let mut config = "data_dir = \"data\"\nkey_file = \"key\"\n".to_owned();
+        let key = directory.join("key").display().to_string();
+        let mut config = format!("data_dir = \"data\"\nkey_file = {key:?}\n");
         for id in 1..=size {
             writeln!(
                 config,

@@ -386,11 +386,12 @@ fn recent_seeds_are_clean() {
         720_196_553_636,
     ];
     for seed in sample(seeds, 2) {
-        let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());
+        let case = format!("--seed {seed} --without waiting");
+        let report = registers().run(&registers().parse(&case).unwrap());
         assert_eq!(
             report.verdict,
             Verdict::Clean,
-            "cargo lab sim replay --seed {seed}"
+            "cargo lab sim replay {case}"
         );
     }
 }
@@ -426,7 +427,8 @@ fn outlier_seeds_are_clean_apart_from_bounds() {
 fn kept_seeds_are_clean() {
     // These runs predate the following features, which would change their schedules.
     let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot,\
-                 impatience,late-requests,ambushes,late-clocks,late-restores,bugs,ordered";
+                 impatience,late-requests,ambushes,late-clocks,late-restores,bugs,ordered,\
+                 waiting";
     let older = KEPT
         .iter()
         .map(|seed| format!("--seed {seed} --without bundles,{later}"));
