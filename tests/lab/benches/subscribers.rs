@@ -4,7 +4,8 @@
 //! $ cargo bench -p hovercraft-lab --features cli --bench subscribers -- [NODES…]
 //! ```
 //!
-//! Each node is a process of this program. The subscribers share at most 300 clients.
+//! Each node is a process of this program. The subscribers share at most 300 clients. Measuring the
+//! capacity needs root.
 
 #![expect(clippy::disallowed_methods, reason = "this times real processes")]
 
@@ -18,6 +19,8 @@ use std::{env, fs};
 use hovercraft::client::ClientOptions;
 use hovercraft::feed::{AsyncConsumer, Cursor, Page, Start};
 use hovercraft::{ClusterConfig, Context, Feed};
+use hovercraft_bench::cgroups::{Cgroup, Controller, Resource};
+use hovercraft_commands::output::Failure;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
@@ -26,7 +29,9 @@ const SUBSCRIBERS: u32 = 300;
 /// Enough that the writes' own cost hardly counts.
 const MANY_SUBSCRIBERS: u32 = 3000;
 const EVENTS_PER_WRITE: u32 = 10;
-const PAGES: u32 = 150_000;
+const PAGES: u32 = 90_000;
+/// Seven nodes and their subscribers must fit on two cores.
+const CPU_PERCENT: u32 = 10;
 /// Set for the processes that run the service's commands.
 const AS_SERVICE: &str = "AS_SERVICE";
 
@@ -70,14 +75,15 @@ fn main() -> Result<ExitCode> {
         println!("{size} nodes, {SUBSCRIBERS} subscribers, {EVENTS_PER_WRITE} events per write");
         let directory = env::temp_dir().join(format!("subscribers-{}", std::process::id()));
         fs::create_dir(&directory)?;
-        let result = Cluster::start(&directory, size).and_then(|it| runtime.block_on(measure(&it)));
+        let result =
+            Cluster::start(&directory, size).and_then(|mut it| runtime.block_on(measure(&mut it)));
         fs::remove_dir_all(&directory)?;
         result?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn measure(cluster: &Cluster) -> Result<()> {
+async fn measure(cluster: &mut Cluster) -> Result<()> {
     let writer = AsyncTickerClient::connect(&cluster.options)?;
     let alone = write_back_to_back(&writer).await?;
 
@@ -104,8 +110,16 @@ async fn measure(cluster: &Cluster) -> Result<()> {
     drop(some);
 
     let mut many = Subscribers::start(cluster, &writer, MANY_SUBSCRIBERS).await?;
+    if let Err(error) = cluster.limit_cpu() {
+        println!("  skipped the capacity: {error}");
+        return Ok(());
+    }
+    let start = Instant::now();
     let per_page = many.measure_pages(cluster, &writer).await?;
-    println!("  CPU time of each node per page for {MANY_SUBSCRIBERS}: {per_page:.1?} µs");
+    let rate = f64::from(PAGES) / start.elapsed().as_secs_f64();
+    println!(
+        "  with {CPU_PERCENT} % of a core each: {rate:.0} pages/s, {per_page:.1?} µs per page"
+    );
     Ok(())
 }
 
@@ -192,6 +206,7 @@ impl Subscribers {
 struct Cluster {
     nodes: Vec<Child>,
     options: ClientOptions,
+    cgroups: Vec<Cgroup>,
 }
 
 impl Cluster {
@@ -222,6 +237,7 @@ impl Cluster {
 
         let mut cluster = Self {
             nodes: Vec::new(),
+            cgroups: Vec::new(),
             options: ClusterConfig::load(directory.join("cluster.toml"))?.client_options(),
         };
         for id in 1..=size {
@@ -231,6 +247,15 @@ impl Cluster {
         run("cluster init --config cluster.toml")?;
         run("cluster wait --config cluster.toml")?;
         Ok(cluster)
+    }
+
+    fn limit_cpu(&mut self) -> std::result::Result<(), Failure> {
+        let controller = Controller::find(Resource::Cpu)?;
+        for node in &self.nodes {
+            self.cgroups
+                .push(controller.limit_cpu(node.id(), CPU_PERCENT)?);
+        }
+        Ok(())
     }
 
     fn cpu_seconds(&self) -> Result<Vec<f64>> {
