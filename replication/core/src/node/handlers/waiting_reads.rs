@@ -50,5 +50,10 @@ pub(super) fn dispatch(parts: &mut Parts) -> u64 {
         return 0;
     }
     let last_entry = parts.execution.dispatched();
-    (parts.waiting_reads).dispatch(parts.now, last_entry, &mut parts.reads, &mut parts.out)
+    let waiting = &mut parts.waiting_reads;
+    let wanted_query = waiting.wants_query();
+    let count = waiting.dispatch(parts.now, last_entry, &mut parts.reads, &mut parts.out);
+    // This batch has sent its queries already.
+    parts.has_work |= waiting.wants_query() && !wanted_query;
+    count
 }

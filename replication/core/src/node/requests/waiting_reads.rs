@@ -224,12 +224,17 @@ impl WaitingReads {
         self.wake_at = None;
     }
 
+    /// Whether it's the turn of the reads without a read index, and no query is in flight.
+    pub(crate) fn wants_query(&self) -> bool {
+        let is_their_turn = self.runs >= self.unindexed_turn || self.ready.is_empty();
+        self.indexing.is_empty() && !self.unindexed.is_empty() && is_their_turn
+    }
+
     /// Asks for one read index for all reads that have none, if it's their turn.
     pub(crate) fn request_index(&mut self, now: Instant, reads: &mut Reads) {
         self.wake_at = None;
         if self.indexing.is_empty() {
-            let is_their_turn = self.runs >= self.unindexed_turn || self.ready.is_empty();
-            if self.unindexed.is_empty() || !is_their_turn {
+            if !self.wants_query() {
                 return;
             }
             self.wake_at = (self.queries).blocked_until(now, QUERY_INTERVAL * (QUERY_BURST - 1));

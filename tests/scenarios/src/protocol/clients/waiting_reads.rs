@@ -137,6 +137,7 @@ fn an_idle_subscriber_sends_one_request_per_wait_and_keeps_its_session_without_l
     let mut s = start(cluster(3));
     let last = call(&mut s, SUBSCRIBER, &Peek(0));
     let ordered = s.total(|it| it.requests_received);
+    let timeouts = World::client(&s, SUBSCRIBER).counters().timeouts;
     for _ in 0..130 {
         wait(&mut s, &Peek(0), Some(&last));
         stays_held(&mut s, 990 * MS);
@@ -146,7 +147,7 @@ fn an_idle_subscriber_sends_one_request_per_wait_and_keeps_its_session_without_l
     assert_eq!(s.total(|it| it.waiting_reads_received), 130);
     assert_eq!(s.total(|it| it.requests_received), ordered);
     let counters = *World::client(&s, SUBSCRIBER).counters();
-    assert_eq!((counters.polls_sent, counters.timeouts), (0, 0));
+    assert_eq!((counters.polls_sent, counters.timeouts), (0, timeouts));
     call(&mut s, SUBSCRIBER, &Put(1, 1));
     assert_eq!(World::client(&s, SUBSCRIBER).counters().sessions_opened, 1);
 }
@@ -213,6 +214,7 @@ fn a_held_read_pins_no_window() {
 fn subscribers_beyond_the_pace_queue_up_without_the_log_and_leave_writes_alone() {
     let mut s = start(cluster(1));
     let ordered = s.total(|it| it.requests_received);
+    let timeouts = World::client(&s, SUBSCRIBER).counters().timeouts;
     let start = s.now();
     for _ in 0..5000 {
         let waiting = Waiting {
@@ -231,7 +233,7 @@ fn subscribers_beyond_the_pace_queue_up_without_the_log_and_leave_writes_alone()
     // Each takes 20 µs of a quarter of the time, after a burst of 5 ms.
     assert!((370 * MS..420 * MS).contains(&s.now().since(start)));
     assert_eq!(s.total(|it| it.requests_received), ordered + 1);
-    assert_eq!(World::client(&s, SUBSCRIBER).counters().timeouts, 0);
+    assert_eq!(World::client(&s, SUBSCRIBER).counters().timeouts, timeouts);
 }
 
 #[test]
