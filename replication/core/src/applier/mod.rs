@@ -1340,8 +1340,9 @@ impl Applier {
                 Some(ReplyStatus::Expired)
             };
             let reply = Response::empty(Some(entry_context.index), status);
-            self.reply_writer
-                .send(&request, &reply, &mut self.counters, send);
+            let header =
+                (self.reply_writer.header_fields()).with_order(self.settings().keeps_order());
+            (self.reply_writer).send_as(header, &request, &reply, &mut self.counters, send);
             self.reply_writer.queue_feedback(&request);
         }
 

@@ -65,6 +65,7 @@ pub(super) struct HeaderFields {
     cluster: ClusterId,
     epoch: u64,
     timing: Option<Timing>,
+    after: Option<u16>,
 }
 
 impl HeaderFields {
@@ -83,6 +84,7 @@ impl HeaderFields {
         Extensions {
             session: request.session,
             timing: self.timing,
+            after: self.after,
             entry_index: reply.index,
             status: reply.status,
             epoch: Some(self.epoch),
@@ -90,6 +92,12 @@ impl HeaderFields {
             key: request.reply_key(),
             ..Extensions::default()
         }
+    }
+
+    /// For the reply to an update, from which an older session learns that it may use *after*.
+    pub(super) fn with_order(self, keeps_order: bool) -> Self {
+        let after = keeps_order.then_some(0);
+        Self { after, ..self }
     }
 
     pub(super) const fn with_timing(self, timing: Option<Timing>) -> Self {
@@ -187,6 +195,7 @@ impl ReplyWriter {
                 cluster: settings.cluster,
                 epoch,
                 timing: None,
+                after: None,
             },
             responses: Responder {
                 individual: Responses::new(packet_max).with_limit(config.response_bytes_max),

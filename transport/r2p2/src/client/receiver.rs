@@ -414,6 +414,11 @@ impl Receiver {
             } if sessions.table.current_id() == Some(client) => {
                 sessions.updates.confirm(acknowledged);
                 sessions.table.on_ordered(client, 0, sent);
+                if extensions.after.is_some()
+                    && let Some(session) = sessions.table.get_mut(client)
+                {
+                    session.set_keeps_order();
+                }
             }
             Role::Session { client, .. } => {
                 self.last_reply_at = Some(now);

@@ -41,6 +41,7 @@ pub struct Extensions {
     pub bundle: Option<u8>,
     /// In an ordered write, how far its seq is above that of the write that it must follow, or 0 if
     /// that one has been acknowledged. In a DROP, it says that the write has arrived too early.
+    /// In the reply to a session update, it says that all servers obey it.
     pub after: Option<u16>,
     /// Makes a direct read wait for news.
     pub wait: Option<Wait>,

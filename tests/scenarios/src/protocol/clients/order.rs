@@ -1,5 +1,7 @@
 //! A client's ordered writes never overtake each other. See docs/internals/protocol/order.md.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use hovercraft_core::{Class, Mode};
 use lab::Scenario;
@@ -7,7 +9,8 @@ use lab::scenario::Setup;
 use r2p2::client::{NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet};
 use simulator::registers::Request::{Add, Get, Set};
-use simulator::registers::decode_reply;
+use simulator::registers::{Registers, decode_reply};
+use simulator::world::Program;
 use simulator::{Flight, Latency, WorldConfig};
 
 use crate::common::{MS, SECOND, halts_in_format_1};
@@ -143,6 +146,30 @@ fn in_format_1_the_client_keeps_the_order_by_itself() {
     let mut s = start(bundling(8).with(halts_in_format_1));
     s.lose("request").every(13);
     assert!(set_all(&mut s, 1..=50, |_| 24).into_iter().eq(0..50));
+}
+
+#[test]
+fn a_session_from_format_1_gets_fast_after_the_switch() {
+    let program = || Program::new(Registers::default);
+    let programs = vec![program().of_previous_release(), program()];
+    let mut s = bundling(8).durable().of_programs(programs);
+    s.client_mut(0).set_ordered();
+    s.client(0).value(Set(1, 0));
+    for id in s.all() {
+        s.node_mut(id).restart_with(1);
+        s.run_for(SECOND);
+    }
+    s.run_for(5 * SECOND);
+
+    let mut bundles_for = |values: Range<u64>| {
+        let before = s.total(|it| it.bundles_received);
+        let previous = set_all(&mut s, values.clone().map(|it| it + 1), |_| 24);
+        assert!(previous.into_iter().eq(values));
+        s.run_for(SECOND);
+        s.total(|it| it.bundles_received) - before
+    };
+    assert_eq!(bundles_for(0..63), 0);
+    assert!(bundles_for(63..100) > 0);
 }
 
 /// Seq 2 is lost, and a copy of the cancelled 3 arrives after 4 could have run.

@@ -7,6 +7,8 @@ pub(crate) struct Chain {
     /// The session of those in flight.
     pub(crate) session: u64,
     pub(crate) in_flight: usize,
+    /// Counts those that the servers couldn't keep in order, and wraps around.
+    pub(crate) lone_writes: u32,
     /// Whether one of those in flight has arrived early.
     pub(crate) is_repairing: bool,
     pub(crate) may_have_parked: bool,

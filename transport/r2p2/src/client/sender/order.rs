@@ -7,6 +7,9 @@ use crate::client::ids::RequestId;
 use crate::client::request::{Operation, Order, Part, Request, Role};
 use crate::client::session::Sessions;
 
+/// A session that is limited to one write in flight asks this often whether it still has to be.
+const WRITES_PER_INQUIRY: u32 = 64;
+
 impl Sender {
     /// Whether the next ordered write can't overtake an earlier one.
     pub(crate) fn may_send_ordered(sessions: &Sessions, cx: &Context) -> bool {
@@ -40,6 +43,12 @@ impl Sender {
         {
             chain.session = client;
             operation.after = session.append_ordered(seq);
+            if !session.keeps_order() {
+                chain.lone_writes = (chain.lone_writes + 1) % WRITES_PER_INQUIRY;
+                if chain.lone_writes == 0 {
+                    sessions.updates.request_acknowledgement();
+                }
+            }
         }
     }
 
