@@ -233,7 +233,8 @@ impl Problem {
         let reason = match self.status {
             StatusCode::GONE => "expired",
             StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => "lost",
-            _ => "refused",
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => "refused",
+            _ => "error",
         };
         let detail = format!("{}: {}", self.title, self.detail);
         let data = json!({ "reason": reason, "detail": detail });

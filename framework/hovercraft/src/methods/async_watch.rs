@@ -45,7 +45,8 @@ impl<C: AsyncChannel<S> + 'static, S: Service, T> AsyncWatch<C, S, T> {
     /// Waits for the next result or error. Never returns `None`.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the next call resumes the same read.
+    /// If the future is dropped, the next call resumes the same read. That may have ended long
+    /// ago, in which case the item after it is the current result.
     ///
     /// # Panics
     /// Panics if called outside a Tokio runtime with timers enabled.

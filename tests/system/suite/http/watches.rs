@@ -94,8 +94,13 @@ fn a_feed_resumes_after_the_last_event_and_reports_a_gap() {
     assert_eq!(items, json!(["nut"]));
 
     order("pin");
-    let mut resumed = open(&server, "/watch/changes", &first_id);
-    assert_eq!(next(&mut resumed).1, json!(["nut", "pin"]));
+    let in_query = format!("/watch/changes?after={first_id}");
+    for (path, last_id) in [("/watch/changes", &*first_id), (&in_query, "")] {
+        assert_eq!(
+            next(&mut open(&server, path, last_id)).1,
+            json!(["nut", "pin"])
+        );
+    }
 
     call(&server, "ack", &json!({ "cursor": second }));
     let (name, _, page) = open(&server, "/watch/changes", &first_id).next();
@@ -111,6 +116,7 @@ fn a_bad_request_gets_a_problem_and_a_stream_passes_proxies() {
         ("GET /watch/balances HTTP/1.1", 400, "accounts"),
         ("GET /watch/balances?%zz HTTP/1.1", 400, "percent-encoded"),
         ("GET /watch HTTP/1.1", 400, "?request="),
+        ("GET /watch/changes?afetr=1-2 HTTP/1.1", 400, "afetr"),
         ("PUT /watch/caller HTTP/1.1", 405, "GET, POST"),
         (
             "GET /watch/changes HTTP/1.1\r\nlast-event-id: 7",

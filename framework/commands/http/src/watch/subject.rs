@@ -90,15 +90,19 @@ impl Subject {
         // This explains what is wrong, if the arguments aren't an object with known names.
         method.request(&text).map_err(Problem::invalid)?;
         let text = text::decode(&text).unwrap_or_default();
-        let arguments: BTreeMap<_, _> = match text.trim_ascii() {
+        let arguments: BTreeMap<String, Box<RawValue>> = match text.trim_ascii() {
             "" => BTreeMap::new(),
             text => serde_json::from_str(text).map_err(|it| Problem::invalid(it.to_string()))?,
         };
-        let start = match last_id {
+        let given = arguments.get(cursor);
+        let given_id = given.and_then(|json| serde_json::from_str(json.get()).ok());
+        let start = match last_id.or(given_id) {
             Some(id) => Some(Cursor::parse(id).ok_or_else(|| {
-                Problem::invalid("Last-Event-ID must be a cursor of the feed, such as 17-4711")
+                Problem::invalid(format!(
+                    "`{cursor}` and Last-Event-ID must be a cursor of the feed, such as 17-4711"
+                ))
             })?),
-            None => (!arguments.contains_key(cursor)).then(Cursor::default),
+            None => given.is_none().then(Cursor::default),
         };
 
         let mut feed = Self::Feed {
