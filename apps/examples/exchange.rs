@@ -94,7 +94,8 @@ impl Exchange {
             return Err(MarketNameTooLong);
         }
 
-        let (id, trader) = (context.token(), context.client_key());
+        let id = context.token();
+        let trader = context.client_key();
         let book = self.books.entry(market.clone()).or_default();
         for ((price, other_id), other) in book.place(id, side, price, Order { trader, quantity }) {
             let trade = Trade {

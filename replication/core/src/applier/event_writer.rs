@@ -23,7 +23,7 @@ pub(super) struct EventWriter {
 
 #[derive(Debug)]
 struct Unsent {
-    /// What all events in the packet must share. The rest of its header is the first event's.
+    /// The fields that all events in the packet must share. The rest of its header is the first event's.
     envelope: (Address, u16, Option<ClientKey>),
     packet: SharedResponse,
 }
@@ -77,7 +77,8 @@ impl EventWriter {
             });
             let is_probe = message.number == 0;
             let is_alike = std::mem::replace(&mut unsent.envelope, envelope) == envelope;
-            let (packet, id) = (&mut unsent.packet, (message.label, message.number));
+            let packet = &mut unsent.packet;
+            let id = (message.label, message.number);
             if !is_probe && is_alike && packet.push_alike(id, status, body) {
                 return;
             }

@@ -29,7 +29,7 @@ pub(super) struct ReadResult<'a> {
     pub(super) panic: Option<String>,
     /// The log time at which a time-dependent reply expires.
     pub(super) expiry: Option<Instant>,
-    /// What a waiting read has named.
+    /// The keys that a waiting read has named.
     pub(super) keys: Keys,
     /// The last entry that may have changed the service's state.
     pub(super) changed_at: LogIndex,

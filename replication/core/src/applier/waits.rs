@@ -14,7 +14,7 @@ use crate::service::wakes::{self, Keys, Recording};
 /// No read is held for longer than this, whatever its client asks for.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What a [`DirectRead`] that waits for news has besides. Times are on this node's clock.
+/// The extra state of a [`DirectRead`] that waits for news. Times are on this node's clock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WaitState {
     /// The client's last reply, if it watches the read.
@@ -52,7 +52,7 @@ pub(crate) enum WaitEvent {
     AllWoken,
 }
 
-/// What has happened to waiting reads since the last report.
+/// The events that concern waiting reads, since the last report.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct WaitReport {
     /// In order, because a change only wakes the reads that have run before it.

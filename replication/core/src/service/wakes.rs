@@ -15,7 +15,7 @@ const READ_KEYS_MAX: usize = 32;
 /// An entry that wakes more keys wakes all reads.
 const WOKEN_KEYS_MAX: usize = 16_384;
 
-/// What kind of call the thread is recording.
+/// The kind of call that the thread is recording.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Recording {
     Writes,

@@ -51,7 +51,8 @@ struct Update {
 
 impl SharedRead {
     fn join(follower: &Follower, call: Call) -> Arc<Self> {
-        let (key, last_id) = (follower.caller.key().clone(), follower.last_id.clone());
+        let key = follower.caller.key().clone();
+        let last_id = follower.last_id.clone();
         let name = (
             key,
             call.method().map(JsonMethod::name),
@@ -66,7 +67,8 @@ impl SharedRead {
         }
 
         let result = Arc::new(SetOnce::new());
-        let (reader, cell) = (follower.clone(), Arc::clone(&result));
+        let reader = follower.clone();
+        let cell = Arc::clone(&result);
         let task = tokio::spawn(async move { _ = cell.set(reader.wait_for_news(&call).await) });
         let read = Arc::new(Self {
             state: Arc::clone(&follower.state),

@@ -1,4 +1,4 @@
-//! What a stream follows, and how a reply becomes its event.
+//! Builds a stream's reads, and turns their replies into events.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +26,7 @@ pub(crate) enum Subject {
     },
 }
 
-/// What a reply means for a stream.
+/// A reply's meaning for a stream.
 #[derive(Clone, Debug)]
 pub(super) enum News {
     /// An event with this id.

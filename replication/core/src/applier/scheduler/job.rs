@@ -34,7 +34,7 @@ pub struct Job {
     panic: Option<Panic>,
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
-    /// What a write has woken, or a waiting read waits for.
+    /// The keys that a write has woken, or that a waiting read waits for.
     keys: Keys,
     table_growth: u64,
 }

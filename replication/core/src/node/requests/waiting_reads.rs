@@ -29,7 +29,7 @@ const TIME_PARTS: u32 = 4;
 const BURST: Duration = Duration::from_millis(5);
 /// One slow run, or a stall of the machine, stops the other reads for no longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// What a request and its reply cost the node besides the read's own time.
+/// The node's cost of a request and its reply, besides the read's own time.
 const REPLY_COST: Duration = Duration::from_micros(20);
 /// The same for a run that ends without a reply.
 const HOLD_COST: Duration = Duration::from_micros(2);
@@ -130,7 +130,7 @@ impl WaitingReads {
         gets_indexes && gets_runs
     }
 
-    /// Takes the read, unless there is no room for it.
+    /// Takes the read, unless that would exceed a limit.
     pub(crate) fn admit(&mut self, now: Instant, request: &mut ClientRequest, wait: Wait) -> bool {
         let key = request.head.key;
         let fits = self.counts.admits(key, 1, READS_MAX)
