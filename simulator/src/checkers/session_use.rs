@@ -155,7 +155,7 @@ impl SessionUse {
             let is_unused = !is_new || request.seq > session.highest_waiting_seq;
             session.highest_waiting_seq = session.highest_waiting_seq.max(request.seq);
             let is_apart = request.seq >= r2p2::wire::Session::FIRST_WAITING_SEQ
-                && is_direct_read(header, config);
+                && header.policy == Policy::Fixed;
             self.require(is_unused, id, "reused a seq for a second waiting read")?;
             return self.require(is_apart, id, "sent a waiting read that may enter the log");
         }

@@ -132,7 +132,14 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
     );
 }
 
-/// Seeds that once failed, with all of the swarm's current features. Each comment gives the cause.
+/// Each question about a silently refused read was announced as queued.
+#[test]
+fn a_waiting_read_that_its_node_refuses_goes_through_the_log() {
+    let report = registers().run(&registers().parse("--seed 893715885050").unwrap());
+    assert_eq!(report.verdict, Verdict::Clean);
+}
+
+/// Seeds that once failed, with the features that the swarm had then. Each comment gives the cause.
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [

@@ -49,7 +49,7 @@ impl ClientOptions {
                 .then(|| *sampler.pick("rids", &[16, 32, 64])),
             ordered: sampler.chance("ordered", 0.25),
             waiting: sampler
-                .chance("waiting", 0.3)
+                .chance("waiting", 0.6)
                 .then(|| sampler.micros("wait", 1_000..=30_000)),
         }
     }

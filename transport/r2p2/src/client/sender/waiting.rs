@@ -126,6 +126,11 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) -> bool {
+        // The node has taken our question for a new read. If that's because it refuses the read,
+        // which it does silently, this would repeat forever.
+        if notice == Notice::Queued {
+            return false;
+        }
         let request = self.requests.find_mut(id);
         if !request.is_some_and(|request| request.set_asking(false)) {
             return false;
