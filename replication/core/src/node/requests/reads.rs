@@ -95,6 +95,7 @@ struct IndexedReads {
 struct DispatchedRead {
     name: ReadName,
     bytes: usize,
+    is_waiting: bool,
 }
 
 impl Reads {
@@ -242,6 +243,7 @@ impl Reads {
         self.dispatched.push_back(DispatchedRead {
             name: ReadName::of(&read.request),
             bytes: read.body.len(),
+            is_waiting: read.wait.is_some(),
         });
         read.number = self.last_dispatched;
         out.apply(Work::Query(read));
@@ -344,9 +346,11 @@ impl Reads {
     }
 
     pub(crate) fn queue(&self) -> Queue {
+        // A round of waiting reads is small, and has its own limit.
+        let waiting = self.dispatched.iter().filter(|it| it.is_waiting).count();
         Queue::new(
             "direct reads",
-            self.counts.total(),
+            self.counts.total() - waiting,
             self.config.limits.direct_reads_max,
         )
     }
