@@ -282,7 +282,7 @@ impl Reads {
     pub(crate) fn handle_executed(&mut self, last: u64) {
         let unfinished = self.last_dispatched.saturating_sub(last) as usize;
         let finished = self.dispatched.len().saturating_sub(unfinished);
-        for DispatchedRead { name, bytes } in self.dispatched.drain(..finished) {
+        for DispatchedRead { name, bytes, .. } in self.dispatched.drain(..finished) {
             self.counts.remove(name.key(), 1);
             self.bytes.remove(name.key(), bytes);
         }
