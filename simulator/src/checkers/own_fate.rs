@@ -165,8 +165,8 @@ impl OwnFate {
             let is_current = match ticket {
                 Some(ticket) => {
                     // A waiting read may start over with a seq of the window.
-                    let was_waiting = |known: &SessionSeq| known.seq >= Session::FIRST_WAITING_SEQ;
-                    if session.seq < Session::FIRST_WAITING_SEQ
+                    let was_waiting = |known: &SessionSeq| Session::is_waiting_seq(known.seq);
+                    if !Session::is_waiting_seq(session.seq)
                         && self.session_seqs.get(&ticket).is_some_and(was_waiting)
                     {
                         self.session_seqs.remove(&ticket);

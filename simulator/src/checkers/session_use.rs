@@ -154,8 +154,8 @@ impl SessionUse {
         if header.extensions.wait.is_some() {
             let is_unused = !is_new || request.seq > session.highest_waiting_seq;
             session.highest_waiting_seq = session.highest_waiting_seq.max(request.seq);
-            let is_apart = request.seq >= r2p2::wire::Session::FIRST_WAITING_SEQ
-                && header.policy == Policy::Fixed;
+            let is_apart =
+                r2p2::wire::Session::is_waiting_seq(request.seq) && header.policy == Policy::Fixed;
             self.require(is_unused, id, "reused a seq for a second waiting read")?;
             return self.require(is_apart, id, "sent a waiting read that may enter the log");
         }

@@ -280,9 +280,7 @@ impl ClientConfig {
         self.reassembly.message_max = self.reply_max;
         self
     }
-}
 
-impl ClientConfig {
     /// Limits the waiting reads in flight, to 8,192 by default. Further ones don't wait.
     pub(crate) const fn waiting_max(&self) -> usize {
         self.rid_count / 8

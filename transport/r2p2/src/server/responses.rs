@@ -49,7 +49,7 @@ struct ResponseId {
 
 impl ResponseId {
     fn has_waited(&self) -> bool {
-        self.seq >= Session::FIRST_WAITING_SEQ
+        Session::is_waiting_seq(self.seq)
     }
 
     fn of(extensions: &Extensions) -> Option<Self> {

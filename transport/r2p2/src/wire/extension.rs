@@ -78,6 +78,12 @@ impl Session {
 
     /// The seqs of [waiting](Wait) reads start here. No server lets such a seq into its log.
     pub const FIRST_WAITING_SEQ: u64 = 1 << 63;
+
+    /// Whether `seq` is that of a waiting read.
+    #[inline]
+    pub const fn is_waiting_seq(seq: u64) -> bool {
+        seq >= Self::FIRST_WAITING_SEQ
+    }
 }
 
 /// Options for a new session, sent in the otherwise unused [`Session::first_unacked`].

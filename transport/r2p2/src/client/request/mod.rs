@@ -133,7 +133,7 @@ impl Role {
     }
 
     pub(crate) const fn is_waiting(self) -> bool {
-        matches!(self, Self::Session { seq, .. } if seq >= wire::Session::FIRST_WAITING_SEQ)
+        matches!(self, Self::Session { seq, .. } if wire::Session::is_waiting_seq(seq))
     }
 
     pub(crate) const fn has_completion(self) -> bool {

@@ -142,7 +142,7 @@ impl Session {
 
     #[inline]
     pub(crate) fn complete(&mut self, seq: u64) {
-        if seq >= FIRST_WAITING_SEQ {
+        if wire::Session::is_waiting_seq(seq) {
             self.waiting -= 1;
             return;
         }
