@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use hovercraft::feed::{Consumer, Cursor, FeedError, Page, Start};
 use hovercraft::service::BoxError;
-use hovercraft::{ClusterConfig, Context, Feed, Table};
+use hovercraft::{Alarms, ClusterConfig, Context, Feed, Table};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -29,8 +29,9 @@ const FEED_BYTES: u64 = 16 << 20;
 struct Ledger {
     /// The available balance of each account.
     balances: Table<Uuid, u64>,
-    /// The account and amount of each hold. A hold's id is also its timer id.
+    /// The account and amount of each hold.
     holds: Table<u64, (Uuid, u64)>,
+    expiries: Alarms<u64>,
     transfers: Table<u64, Transfer>,
     /// An index of `transfers` by account.
     by_account: Table<(Uuid, u64), ()>,
@@ -64,7 +65,6 @@ enum Error {
     NoAccount,
     NoHold,
     Insufficient,
-    Busy,
 }
 
 #[hovercraft::service]
@@ -90,9 +90,9 @@ impl Ledger {
         self.balances.put(&account, &remaining);
 
         let hold = context.token();
-        let expiry = context.now() + HOLD_FOR;
+        let expiry = context.wall_clock() + HOLD_FOR;
         self.holds.put(&hold, &(account, amount));
-        context.set_timer(hold, expiry).map_err(|_| Error::Busy)?;
+        self.expiries.set(&hold, expiry, context);
         Ok(hold)
     }
 
@@ -100,14 +100,14 @@ impl Ledger {
     // Pending payments can't add much data, since new holds are rejected over the quota.
     #[over_quota]
     pub fn capture(&mut self, hold: u64, to: Uuid, context: &mut Context<'_>) -> Result<(), Error> {
-        // Timers can be late, so an expired hold may still be here. Its timer returns the money.
-        if context.is_timer_overdue(hold) {
+        // Alarms can be late, so an expired hold may still be here. Its alarm returns the money.
+        if self.expiries.is_due(&hold, context) {
             return Err(Error::NoHold);
         }
 
         let (from, amount) = self.holds.delete(&hold).ok_or(Error::NoHold)?;
-        context.cancel_timer(hold);
-        // If this fails, the rollback restores the hold and its timer.
+        self.expiries.cancel(&hold);
+        // If this fails, the rollback restores the hold and its alarm.
         self.credit(to, amount)?;
 
         let number = self.transfers.len();
@@ -184,16 +184,14 @@ impl Ledger {
         self.balances.prefetch(to);
     }
 
-    /// Holds that expire together are neighbors in their table, so reading them is cheap. Their
-    /// accounts are scattered, though.
-    fn prefetch_timer(&self, hold: u64) {
-        if let Some((account, _)) = self.holds.get(&hold) {
-            self.balances.prefetch(&account);
+    fn timer(&mut self, timer: u64, context: &mut Context<'_>) {
+        let due = self.expiries.take_due(timer, context);
+        let holds = Vec::from_iter(due.iter().filter_map(|hold| self.holds.delete(hold)));
+        // Their accounts are scattered over the disk, so start all the reads first.
+        for (account, _) in &holds {
+            self.balances.prefetch(account);
         }
-    }
-
-    fn timer(&mut self, hold: u64, _: &mut Context<'_>) {
-        if let Some((account, amount)) = self.holds.delete(&hold) {
+        for (account, amount) in holds {
             self.credit(account, amount)
                 .expect("no account is ever closed");
         }
@@ -284,10 +282,10 @@ mod tests {
         for _ in 0..60 {
             let hold = ledger.hold(ADA, 1).unwrap().unwrap();
             assert_eq!(ledger.capture(hold, Uuid::nil()), Ok(Err(Error::NoAccount)));
-            assert!(ledger.next_timer().is_some());
+            assert_eq!(ledger.state().expiries.len(), 1);
 
             assert_eq!(ledger.capture(hold, ADA), Ok(Ok(())));
-            assert_eq!(ledger.next_timer(), None);
+            assert!(ledger.state().expiries.is_empty());
         }
 
         let Statement { transfers, .. } = ledger.statement(ADA, Some(49)).unwrap().unwrap();
@@ -295,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_hold_cannot_be_captured_while_its_timer_is_late() {
+    fn an_expired_hold_cannot_be_captured_while_its_alarm_is_late() {
         let mut ledger = ledger_with_ada();
         let hold = ledger.hold(ADA, 30).unwrap().unwrap();
 

@@ -32,8 +32,8 @@ use clap::Parser;
 use hovercraft::client::{ActsFor, CallErrorKind, ClientOptions};
 use hovercraft::feed::{AsyncConsumer, Cursor, Entry, Page, Start};
 use hovercraft::node::Role;
+use hovercraft::{Alarms, Context, Feed, Metrics, QueryContext, Table};
 use hovercraft::{App, CallError, ClusterConfig, Executed, Node, NodeId, Position};
-use hovercraft::{Context, Feed, Metrics, QueryContext, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -41,11 +41,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-/// The replicated state. A hold, its timer and the resulting order all share one id.
+/// The replicated state. A hold, its alarm and the resulting order all share one id.
 #[derive(Default, Serialize, Deserialize)]
 struct Shop {
     stock: Table<String, u32>,
     holds: Table<u64, String>,
+    expiries: Alarms<u64>,
     orders: Table<u64, Order>,
     /// Orders whose webhook hasn't been acknowledged yet.
     outbox: Feed<Order>,
@@ -88,24 +89,21 @@ impl Shop {
         self.stock.put(&item, &remaining);
 
         let id = context.token();
-        let expiry = context.now() + Duration::from_secs(seconds.into());
+        let expiry = context.wall_clock() + Duration::from_secs(seconds.into());
         self.holds.put(&id, &item);
-        // If this fails, both tables are rolled back.
-        context
-            .set_timer(id, expiry)
-            .map_err(|_| Error::LimitExceeded)?;
+        self.expiries.set(&id, expiry, context);
         Ok(id)
     }
 
     /// Turns a hold into an order.
     pub fn place_order(&mut self, hold: u64, context: &mut Context<'_>) -> Result<Order, Error> {
-        // Timers can be late, so an expired hold may still be here. Its timer restocks the item.
-        if context.is_timer_overdue(hold) {
+        // Alarms can be late, so an expired hold may still be here. Its alarm restocks the item.
+        if self.expiries.is_due(&hold, context) {
             return Err(Error::NotFound);
         }
 
         let item = self.holds.delete(&hold).ok_or(Error::NotFound)?;
-        context.cancel_timer(hold);
+        self.expiries.cancel(&hold);
 
         let order = Order { id: hold, item };
         self.orders.put(&order.id, &order);
@@ -145,9 +143,11 @@ impl Shop {
         stock
     }
 
-    fn timer(&mut self, hold: u64, _: &mut Context<'_>) {
-        if let Some(item) = self.holds.delete(&hold) {
-            self.add_stock(&item, 1);
+    fn timer(&mut self, timer: u64, context: &mut Context<'_>) {
+        for hold in self.expiries.take_due(timer, context) {
+            if let Some(item) = self.holds.delete(&hold) {
+                self.add_stock(&item, 1);
+            }
         }
     }
 

@@ -56,3 +56,15 @@ fn only_operators_restock_and_use_the_outbox() {
     assert_eq!(shop.in_session(operator).ack(head), Ok(Ok(head)));
     assert!(shop.state().outbox.is_empty());
 }
+
+#[test]
+fn a_hold_expires_while_the_cluster_is_stopped() {
+    let mut shop = shop_with_tea(1);
+    let hold = hold_tea(&mut shop).unwrap();
+
+    let after_the_stop = shop.wall_clock() + Duration::from_secs(60);
+    shop.set_wall_clock(after_the_stop);
+    assert_eq!(shop.place_order(hold), Ok(Err(Error::NotFound)));
+    shop.fire_timers();
+    assert_eq!(shop.stock("tea"), Ok(Ok(1)));
+}

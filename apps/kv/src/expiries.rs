@@ -83,13 +83,12 @@ impl Expiries {
 
     #[inline]
     pub(super) fn is_overdue(&self, key: &[u8], context: &QueryContext) -> bool {
-        if !self.may_be_overdue(context) {
-            return false;
-        }
-        let Some(deadline) = self.deadlines.get(key) else {
-            return false;
-        };
-        context.has_passed(Instant::from_nanos(decode_deadline(&deadline)))
+        self.may_be_overdue(context) && self.deadline(key).is_some_and(|it| context.has_passed(it))
+    }
+
+    pub(super) fn deadline(&self, key: &[u8]) -> Option<Instant> {
+        let deadline = self.deadlines.get(key)?;
+        Some(Instant::from_nanos(decode_deadline(&deadline)))
     }
 
     #[inline]

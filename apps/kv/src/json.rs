@@ -16,7 +16,7 @@ pub struct Json;
 
 /// A key or value, serialized as a string if it's valid UTF-8 and as a byte array otherwise.
 #[derive(Debug)]
-pub struct Text(Bytes);
+pub struct Text(pub(crate) Bytes);
 
 /// The JSON form of a [`Response`].
 #[derive(Debug, Serialize, Deserialize)]

@@ -15,6 +15,7 @@ mod codec;
 mod expiries;
 pub mod json;
 mod scan;
+mod shown;
 mod watches;
 
 use std::ops::Bound;
@@ -22,6 +23,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use hovercraft::service::{BoxError, ByteTable, Reply, StateMachine, decode, encode};
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
+use hovercraft_core::service::data::{Data, Detail};
 use serde::{Deserialize, Serialize};
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};
@@ -278,6 +280,14 @@ impl StateMachine for Kv {
             .into_iter()
             .fold(0, |hash: u64, field_hash| hash.rotate_left(16) ^ field_hash);
         Some(hash)
+    }
+
+    fn data(&self, _: Detail, context: &QueryContext) -> Result<Data<'_>, String> {
+        let rows = shown::Shown {
+            store: self,
+            context: *context,
+        };
+        Ok(Data::of_table("pairs", rows))
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -248,6 +248,7 @@ impl AnyApp {
         self.audit_form = AuditForm::new(
             |request| to_json(&F::audit_request(request)?).ok(),
             |reply| to_json(&F::audit_reply(reply)?).ok(),
+            |event| to_json(&F::decode_event(event).ok()?).ok(),
         );
 
         self.json = Some(Codec {

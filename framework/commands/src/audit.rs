@@ -1,12 +1,12 @@
-//! Formats writes and their replies as JSON for `cluster log`.
+//! Formats writes, replies and events as JSON for `cluster log`.
 //!
 //! The results are strings because `serde_json::Value` can't hold a 128-bit integer.
 
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
-use hovercraft_core::Service;
-use hovercraft_core::service::{KEY_OF_SESSION, decode_message, decode_request};
+use hovercraft_core::service::{KEY_OF_SESSION, decode_request, decode_sent};
+use hovercraft_core::{ClientId, Service};
 use serde_json::{Value, json};
 
 use crate::json::to_json;
@@ -19,17 +19,19 @@ type ToJson = fn(&Bytes) -> Option<String>;
 pub struct AuditForm {
     request: ToJson,
     reply: ToJson,
+    event: ToJson,
     idempotency_key: fn(&[u8]) -> Option<&str>,
 }
 
 impl AuditForm {
-    pub(crate) const OPAQUE: Self = Self::new(|_| None, |_| None);
-    pub(crate) const RAW: Self = Self::new(plain_text, plain_text);
+    pub(crate) const OPAQUE: Self = Self::new(|_| None, |_| None, |_| None);
+    pub(crate) const RAW: Self = Self::new(plain_text, plain_text, plain_text);
 
-    pub(crate) const fn new(request: ToJson, reply: ToJson) -> Self {
+    pub(crate) const fn new(request: ToJson, reply: ToJson, event: ToJson) -> Self {
         Self {
             request,
             reply,
+            event,
             idempotency_key: |_| None,
         }
     }
@@ -37,7 +39,8 @@ impl AuditForm {
     pub(crate) fn typed<S: Service>() -> Self {
         Self {
             request: |request| to_json(&decode_request::<S::Request>(request)?.0).ok(),
-            reply: |reply| to_json(&decode_message::<S::Reply>(reply).ok()?).ok(),
+            reply: |reply| to_json(&decode_sent::<S::Reply>(reply).ok()?).ok(),
+            event: |event| to_json(&decode_sent::<S::Event>(event).ok()?).ok(),
             idempotency_key: |request| decode_request::<S::Request>(request)?.1,
         }
     }
@@ -73,6 +76,15 @@ impl Auditor {
 
     pub(crate) fn format_reply(&self, reply: &[u8]) -> String {
         json_or_hex(self.form.reply, &Bytes::copy_from_slice(reply))
+    }
+
+    /// Returns a list of `{"client": …, "event": …}`.
+    pub(crate) fn format_events(&self, events: &[(ClientId, Bytes)]) -> String {
+        let format = |(ClientId(client), event): &(ClientId, Bytes)| {
+            let event = json_or_hex(self.form.event, event);
+            format!(r#"{{"client":{client},"event":{event}}}"#)
+        };
+        format!("[{}]", Vec::from_iter(events.iter().map(format)).join(","))
     }
 }
 
@@ -170,7 +182,11 @@ mod tests {
         );
         assert_eq!(typed.format_reply(b"\x09"), r#"{"hex":"09"}"#);
 
-        let panicking = Auditor::new(AuditForm::new(|_| panic!("a bug in a decoder"), |_| None));
+        let panicking = Auditor::new(AuditForm::new(
+            |_| panic!("a bug in a decoder"),
+            |_| None,
+            |_| None,
+        ));
         assert_eq!(
             panicking.format_request(&Bytes::from_static(b"a")).json,
             r#"{"hex":"61"}"#

@@ -3,8 +3,7 @@ use history::subject::Subject;
 use hovercraft_core::Service;
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{
-    Bytewise, ClientHello, Method, StateMachine, Valuewise, decode_message, encode_request,
-    with_key,
+    Bytewise, ClientHello, Method, StateMachine, Valuewise, decode_sent, encode_request, with_key,
 };
 use serde::de::Error as _;
 
@@ -63,23 +62,23 @@ impl<S: Service> Runnable<Valuewise> for S {
     fn parse(input: Input<'_>) -> Result<Bytes, ParseError> {
         let request = encode_request(&S::oldest_form(input.read()?)).map_err(ParseError::custom)?;
         // Decode the request as a node will, because a type may refuse its own default.
-        decode_message::<<S as Service>::Request>(&request).map_err(ParseError::custom)?;
+        decode_sent::<<S as Service>::Request>(&request).map_err(ParseError::custom)?;
         Ok(request)
     }
 
     fn show_request(request: &[u8]) -> Option<String> {
-        let json = to_json(&decode_message::<<S as Service>::Request>(request).ok()?).ok()?;
+        let json = to_json(&decode_sent::<<S as Service>::Request>(request).ok()?).ok()?;
         let plain = json.trim_matches('"');
         let is_word = !plain.is_empty() && plain.chars().all(char::is_alphanumeric);
         Some(if is_word { plain.to_owned() } else { json })
     }
 
     fn show_reply(reply: &Bytes) -> Result<Bytes, String> {
-        to_json(&decode_message::<<S as Service>::Reply>(reply)?).map(Bytes::from)
+        to_json(&decode_sent::<<S as Service>::Reply>(reply)?).map(Bytes::from)
     }
 
     fn show_event(event: &Bytes) -> Result<Bytes, String> {
-        to_json(&decode_message::<S::Event>(event)?).map(Bytes::from)
+        to_json(&decode_sent::<S::Event>(event)?).map(Bytes::from)
     }
 
     fn with_key(request: &[u8], key: &str) -> Option<Bytes> {

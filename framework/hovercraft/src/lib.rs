@@ -79,7 +79,7 @@
 //! | Your first service | `docs/guide/tutorial.md` | [`#[service]`](macro@service) |
 //! | Methods and errors | `docs/guide/services.md` | [`Context`] |
 //! | Clients | `docs/guide/clients.md` | [`client`], [`methods`] |
-//! | Timers, events and sessions | `docs/guide/timers.md` | [`Context`] |
+//! | Timers, alarms, events and sessions | `docs/guide/timers.md` | [`Context`] |
 //! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
@@ -179,7 +179,7 @@ pub use hovercraft_commands::Runnable;
 #[doc(inline)]
 pub use hovercraft_control::log_output::LogWriter;
 #[doc(inline)]
-pub use hovercraft_core::service::{Metrics, Migration};
+pub use hovercraft_core::service::{Alarms, Metrics, Migration, Since};
 #[doc(inline)]
 pub use hovercraft_core::table::{MigratingTable, Table};
 #[doc(inline)]

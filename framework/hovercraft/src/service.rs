@@ -167,7 +167,8 @@ pub use hovercraft_core::service::{
     InvalidMetric, Labeled, MIGRATION_TIMER, Message, MetricValue, Metrics, Migration, NESTING_MAX,
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Random, Reply,
     SnapshotView, StateMachine, TIMERS_MAX, Timeline, TooManyTimers, Typed, UnixTimeError,
-    Valuewise, decode, decode_message, encode, encoded_len, partition_of, stop_node,
+    Valuewise, decode, decode_message, encode, encoded_len, is_alarm_timer, partition_of,
+    stop_node,
 };
 
 #[doc(no_inline)]

@@ -12,6 +12,7 @@ use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::log::settings::SettingError;
 use hovercraft_core::node::SnapshotMeta;
+use hovercraft_core::service::trail::Trail;
 use hovercraft_core::service::{Reply, Versions};
 use hovercraft_core::snapshot::{
     Opened, SnapshotInfo, SnapshotRequest, SnapshotStore, SnapshotStoreEvent,
@@ -40,10 +41,17 @@ pub struct Executed<'a> {
     pub effect: Effect,
     /// Only meaningful if the effect is `Wrote`, `Refused` or `Skipped`.
     pub reply: &'a Reply,
+    /// Its callbacks and events, if the observer [wants](Observer::wants_trail) them.
+    pub trail: &'a Trail,
 }
 
 /// Watches a [`Replay`].
 pub trait Observer {
+    /// Whether to record what callbacks do.
+    fn wants_trail(&self) -> bool {
+        false
+    }
+
     /// Called for each operation, in log order.
     fn executed(&mut self, _: &Executed<'_>) {}
 
@@ -365,12 +373,18 @@ impl Replay {
             _ => self.clock,
         };
         let time = clock.time_of_day();
+        let wants_trail = observer.wants_trail();
+        let take_trail = |applier: &mut Applier| wants_trail.then(|| applier.take_trail());
+        // This also starts the recording.
+        take_trail(&mut self.applier);
         let mut observe = |applier: &mut Applier, operation: &Committed, effect| {
+            let trail = take_trail(applier).unwrap_or_default();
             observer.executed(&Executed {
                 operation,
                 time,
                 effect,
                 reply: applier.last_reply(),
+                trail: &trail,
             });
             true
         };

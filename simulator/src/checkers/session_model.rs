@@ -129,7 +129,7 @@ impl SessionModel {
             let is_decidable =
                 is_exact || (session.fit == Fit::Covered && former.is_typed() && new.is_typed());
             // The table stores only a fingerprint, and must never trust an incompatible client.
-            session.fit = match client.fit(new) {
+            session.fit = match client.fit_of_session(new) {
                 Fit::Covered | Fit::Ahead if !is_exact => former_client.fit(new),
                 fit => fit,
             };
@@ -241,7 +241,7 @@ impl SessionModel {
         };
         let client = ClientHello::parse(body);
         let fit = match &client {
-            Some(client) => client.fit(&self.service),
+            Some(client) => client.fit_of_session(&self.service),
             None => Fit::Foreign(String::new()),
         };
 

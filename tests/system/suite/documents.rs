@@ -245,7 +245,10 @@ fn find_files(directory: &Path, extension: &str, files: &mut Vec<PathBuf>) {
         let path = entry.path();
         if path.is_dir() {
             let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
-            if !is_hidden && entry.file_name() != "target" && !path.join("CACHEDIR.TAG").exists() {
+            let is_built = ["target", "node_modules"]
+                .iter()
+                .any(|it| entry.file_name() == *it);
+            if !is_hidden && !is_built && !path.join("CACHEDIR.TAG").exists() {
                 find_files(&path, extension, files);
             }
         } else if path.extension().is_some_and(|found| found == extension) {

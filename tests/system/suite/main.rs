@@ -11,6 +11,7 @@ mod capabilities;
 mod chaos;
 mod cluster;
 mod commands;
+mod data;
 mod demo;
 mod divergence;
 mod doctor;

@@ -1,6 +1,7 @@
 pub(crate) mod bypass;
 pub(crate) mod call;
 pub(crate) mod cluster;
+pub(crate) mod data;
 pub(crate) mod demo;
 pub(crate) mod doctor;
 pub(crate) mod key;
@@ -10,3 +11,4 @@ pub(crate) mod record;
 pub(crate) mod roles;
 pub(crate) mod status;
 pub(crate) mod up;
+mod verified_backup;

@@ -11,7 +11,9 @@ use hovercraft_config::AmbiguousPath;
 use hovercraft_core::Format;
 
 use self::nested::Invocation;
-use crate::basic::{call, cluster, demo, doctor, key, manual, node, record, roles, status, up};
+use crate::basic::{
+    call, cluster, data, demo, doctor, key, manual, node, record, roles, status, up,
+};
 use crate::catalog::{CATALOG, Catalog, catalog};
 use crate::definition::{Command, Section};
 use crate::naming::{self, binary_name};
@@ -38,6 +40,10 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
     all.append(&mut additional);
     let mut add = |section, commands: Vec<Command>| {
         for command in commands {
+            // Applications were free to use this name before release 0.2.
+            if command.name() == "data" && all.iter().any(|own| own.name() == "data") {
+                continue;
+            }
             all.push(command.in_section(section));
         }
     };
@@ -66,6 +72,7 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
             Command::new("status", |args| status::run(&args)),
             top,
             Command::new("doctor", |args| doctor::run(&args)),
+            Command::new("data", |args| data::run(&args)),
             Command::new("cluster", |args| cluster::run(&args)),
             Command::new("key", |args| key::run(&args)),
         ],

@@ -1,4 +1,4 @@
-//! The JSON form of a service's values, for `call`, `http` and `cluster log`.
+//! The JSON form of a service's values, for `call`, `http` and `cluster log`. The core writes it.
 //!
 //! Values look as they do with `serde_json`, except where that would lose or refuse them:
 //!
@@ -22,19 +22,15 @@ mod read;
 #[cfg(test)]
 mod tests;
 mod tokens;
-mod write;
 
 use hovercraft_config::text;
+pub use hovercraft_core::service::json::{NON_FINITE, to_json};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 pub use self::error::ParseError;
 pub use self::names::{Aliases, schema_of};
 use self::read::Reader;
-pub use self::write::to_json;
-
-/// How NaN, infinity and negative infinity are written, as in the JSON form of Protocol Buffers.
-pub const NON_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
 
 /// A request as text, with what is needed to read it.
 #[derive(Clone, Copy, Debug)]

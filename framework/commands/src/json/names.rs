@@ -6,11 +6,11 @@
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use hovercraft_core::service::json::to_indexed_json;
 use hovercraft_core::service::schema::{Names, Schema, Shape, samples_of};
 use hovercraft_core::service::{Message, decode, encode};
 
 use super::read::Reader;
-use super::write::to_indexed_json;
 
 /// The names and aliases of all fields of a struct, or of all variants of an enum, as its
 /// `Deserialize` lists them.

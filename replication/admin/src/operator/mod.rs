@@ -51,6 +51,7 @@ use hovercraft_core::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, N
 use hovercraft_core::membership::{Addresses, MemberRole, UNCLAIMED};
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::service::Descriptor;
+use hovercraft_core::service::data::{DataQuery, DataReport};
 use hovercraft_core::snapshot::{ChunkWindow, Sealed, SnapshotInfo, SnapshotStore};
 use prost::Message as _;
 use r2p2::client::{Completion, Outcome, SubmitError, Ticket};
@@ -521,6 +522,44 @@ impl Operator<dyn Transport + '_> {
         let query = AdminCommand::KeyUse(key).encode_with(Precondition::default());
         let replies = self.ask_until(&nodes, query, timeout, grace_after).await?;
         Ok(is_used(&replies))
+    }
+
+    /// Asks the leader for a part of the service's state.
+    pub async fn data(
+        &mut self,
+        query: &DataQuery,
+        timeout: Duration,
+    ) -> Result<DataReport, OperatorError> {
+        let request = AdminCommand::Data(query.clone()).encode_with(Precondition::default());
+        let deadline = self.now() + timeout;
+        loop {
+            let report = self
+                .members_by_leader(deadline.since(self.now()).max(QUERY_TIMEOUT))
+                .await?;
+            let leader =
+                Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
+            let replies = self
+                .ask_until(&leader, request.clone(), QUERY_TIMEOUT, |_| None)
+                .await?;
+            for reply in replies.into_iter().filter_map(|(_, reply)| reply) {
+                match (DataReport::parse(&reply), AdminReply::decode(&reply)) {
+                    (Some(data), _) => return Ok(data),
+                    (_, Some(AdminReply::Refused(it))) if it.reason != RefusalReason::Busy => {
+                        return Err(OperatorError::Refused(it));
+                    }
+                    _ => {}
+                }
+            }
+
+            if self.now() >= deadline && leader.is_empty() {
+                let epoch = report.membership.epoch;
+                return Err(OperatorError::NoLeader { epoch });
+            }
+            if self.now() >= deadline {
+                return Err(OperatorError::NoReply { asked: leader });
+            }
+            self.pause().await?;
+        }
     }
 
     /// Sends a command to the leader, retrying until it is accepted, permanently refused, or

@@ -15,6 +15,7 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::membership::Addresses;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::service::Descriptor;
+use hovercraft_core::service::data::{DataQuery, DataReport};
 use hovercraft_core::snapshot::SnapshotStore;
 use r2p2::Address;
 
@@ -165,6 +166,15 @@ impl Operator {
         timeout: Duration,
     ) -> Result<Option<bool>, OperatorError> {
         block_on(self.core.is_key_used(key, timeout))
+    }
+
+    /// Asks the leader for a part of the service's state.
+    pub fn data(
+        &mut self,
+        query: &DataQuery,
+        timeout: Duration,
+    ) -> Result<DataReport, OperatorError> {
+        block_on(self.core.data(query, timeout))
     }
 
     /// Retries `command` until a leader accepts it.

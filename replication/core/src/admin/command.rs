@@ -7,6 +7,7 @@ use r2p2::Address;
 use super::{Application, Entries, Precondition, RefusalReason};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::mixing::mix;
+use crate::service::data::DataQuery;
 
 /// Admin protocol version of this build. Nodes refuse commands with a newer version.
 pub const VERSION: u32 = 1;
@@ -102,6 +103,9 @@ pub enum AdminCommand {
     /// [`KeyReport`](super::KeyReport).
     #[prost(fixed64, tag = "21")]
     KeyUse(u64),
+    /// Reads a part of the receiver's state as a [`DataReport`](crate::service::data::DataReport).
+    #[prost(message, tag = "22")]
+    Data(DataQuery),
 }
 
 /// Identifies a snapshot chunk.
@@ -161,7 +165,7 @@ struct CommandMessage {
     precondition: Precondition,
     #[prost(
         oneof = "AdminCommand",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
     )]
     command: Option<AdminCommand>,
 }
@@ -231,10 +235,12 @@ impl AdminCommand {
     /// Whether the command is subject to its [`Precondition`].
     ///
     /// `Init` and a process's own `Add` rely on boot ids instead, since their senders have no
-    /// cluster yet. `Chunk`, `Entries` and `KeyUse` are read-only.
+    /// cluster yet. The others are read-only.
     pub fn has_precondition(&self) -> bool {
         match self {
-            Self::Init(_) | Self::Chunk(_) | Self::Entries(_) | Self::KeyUse(_) => false,
+            Self::Init(_) | Self::Chunk(_) | Self::Entries(_) | Self::KeyUse(_) | Self::Data(_) => {
+                false
+            }
             Self::Add(application) => application.announced_node().is_some(),
             _ => true,
         }

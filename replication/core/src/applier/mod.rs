@@ -19,6 +19,7 @@ mod failure;
 mod fingerprint;
 pub(crate) mod frozen;
 mod health;
+mod inspection;
 mod local;
 mod numbering;
 mod pipeline;
@@ -80,6 +81,8 @@ pub use failure::{ApplyPanic, Cause, Failure, Halt};
 pub use frozen::{Frozen, read_clock};
 use frozen::{Head, StoreVersion};
 use health::Health;
+pub(crate) use inspection::AdminReplyTo;
+pub use inspection::Inspection;
 pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply, Unavailable};
 use pipeline::Pipeline;
 pub use queue::{Completion, Overlap, Queued, Step, Tag, WorkQueue};
@@ -335,6 +338,7 @@ impl Applier {
                 self.answer_read(read, send)
             }
             Work::LocalRead { id, query } => self.read_locally(id, &query),
+            Work::Inspect(inspection) => self.inspect(*inspection, send),
             Work::RetransmitReply { request } => {
                 // A cached reply could be answering any copy of the request, so it carries no
                 // congestion signals.

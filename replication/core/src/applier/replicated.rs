@@ -28,6 +28,7 @@ use crate::panics::catch;
 use crate::restore::RestoreError;
 use crate::service::events::{is_forgotten, message_bytes_max};
 use crate::service::time_use::Observer;
+use crate::service::trail::{Trail, Trigger};
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions,
     QueryContext, Reply, Seed, SessionEnd, Timeline, Timers, UnixTime,
@@ -427,14 +428,19 @@ impl Replicated {
             self.effects.timers.cancel(id);
 
             counters.timers_fired += 1;
-            let cause = (Cause::Timer(position), true);
+            let cause = (Cause::Timer(position), Trigger::Timer(id, None), true);
             let fate = self.run_callback(entry_context, cause, counters, |service, context| {
-                service.timer(id, context)
+                service.timer(timer.id_for_service(), context)
             })?;
             if fate == Fate::Fail {
                 let timers = &mut self.effects.timers;
                 match self.service.partitions() {
-                    Some(partitions) => partitions.postpone_timer(id, now, timers),
+                    Some(partitions) => {
+                        let failed = partitions.postpone_timer(id, now, timers);
+                        if let Some((failed, (trail, _))) = failed.zip(self.effects.trail()) {
+                            trail.name_timer(failed, id);
+                        }
+                    }
                     None => timers.postpone(timer, now),
                 }
             }
@@ -530,12 +536,26 @@ impl Replicated {
         takes_token: bool,
         counters: &mut ApplierCounters,
     ) -> Result<Fate, Panic> {
-        let cause = end.map_or(Cause::SessionStart, |_| Cause::SessionEnd);
+        let (cause, trigger) = match end {
+            Some(end) => (
+                Cause::SessionEnd,
+                Trigger::SessionClosed(ClientId(client), end),
+            ),
+            None => (
+                Cause::SessionStart,
+                Trigger::SessionOpened(ClientId(client)),
+            ),
+        };
         let callback = |service: &mut dyn Machine, context: &mut Context<'_>| match end {
             Some(reason) => service.session_closed(ClientId(client), reason, context),
             None => service.session_opened(ClientId(client), context),
         };
-        let fate = self.run_callback(entry_context, (cause, takes_token), counters, callback)?;
+        let fate = self.run_callback(
+            entry_context,
+            (cause, trigger, takes_token),
+            counters,
+            callback,
+        )?;
         if fate == Fate::Run {
             return Ok(fate);
         }
@@ -608,7 +628,7 @@ impl Replicated {
     fn run_callback(
         &mut self,
         entry_context: EntryContext,
-        (cause, takes_token): (Cause, bool),
+        (cause, trigger, takes_token): (Cause, Trigger, bool),
         counters: &mut ApplierCounters,
         callback: impl FnOnce(&mut dyn Machine, &mut Context<'_>),
     ) -> Result<Fate, Panic> {
@@ -636,6 +656,9 @@ impl Replicated {
         if takes_token {
             self.numbering.consume_token();
         }
+        if let Some((trail, events)) = self.effects.trail() {
+            trail.begin_callback(trigger, events);
+        }
 
         if fate == Fate::Run {
             let running = if contains_panics {
@@ -648,6 +671,9 @@ impl Replicated {
             let mut context = Context::new(query_context, &mut self.effects);
             let run = || catch(|| callback(&mut *self.service, &mut context));
             let Err(message) = show(shown, run) else {
+                if let Some((trail, events)) = self.effects.trail() {
+                    trail.finish_callback(events);
+                }
                 return Ok(fate);
             };
 
@@ -696,6 +722,12 @@ impl Replicated {
             self.begin_timeline(next);
         }
         self.clock.correct(entry_context.time, zero, goes_back);
+
+        let timers = &mut self.effects.timers;
+        match self.service.partitions() {
+            Some(partitions) => partitions.wake_alarms(entry_context.time, timers),
+            None => timers.wake_alarms(entry_context.time),
+        }
     }
 
     /// Switches tokens and seeds if `settings` start a new timeline. Must run before the entry's
@@ -932,6 +964,10 @@ impl Replicated {
         self.replies_hash = self.replies_hash.wrapping_add(hash);
     }
 
+    pub(super) fn take_trail(&mut self) -> Trail {
+        self.effects.take_trail()
+    }
+
     #[inline]
     pub(super) fn has_new_messages(&self) -> bool {
         !self.effects.messages.is_empty()
@@ -951,6 +987,9 @@ impl Replicated {
         // for the remaining events, as far as those are kept.
         let mut sendable = bytes_max.saturating_mul(2);
 
+        if let Some((trail, events)) = self.effects.trail() {
+            trail.finish_entry(events);
+        }
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
             // The end of a hidden session isn't reported, so its events would stay forever.
             let receiver = match self.sessions.owner(client) {

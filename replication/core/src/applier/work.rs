@@ -5,8 +5,8 @@ use r2p2::Address;
 use r2p2::Instant;
 use r2p2::wire::{Items, Pull, Sack, Timing};
 
-use super::DirectRead;
 use super::local::{LocalQuery, LocalReadId};
+use super::{DirectRead, Inspection};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::quota::Quota;
@@ -255,6 +255,8 @@ pub enum Work {
     Resume(LogIndex, Skip),
     /// Return to the initial state after a service panic. A snapshot or the whole log follows.
     Reset,
+    /// Answer an operator's query for data.
+    Inspect(Box<Inspection>),
     /// Answer a retransmitted write from the reply cache.
     RetransmitReply {
         /// The retransmitted request.
@@ -340,6 +342,7 @@ impl Work {
         matches!(
             self,
             Self::RetransmitReply { .. }
+                | Self::Inspect(_)
                 | Self::Pull { .. }
                 | Self::Packs { .. }
                 | Self::Probe { .. }

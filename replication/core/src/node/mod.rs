@@ -781,9 +781,10 @@ impl Node {
                 SnapshotsReport { snapshots }.encode()
             }
             // With an incomplete log, we could miss that the operator's key was revoked.
-            Ok(AdminMessage::Command(AdminCommand::Chunk(_) | AdminCommand::Entries(_), _))
-                if self.active_repair().is_some() =>
-            {
+            Ok(AdminMessage::Command(
+                AdminCommand::Chunk(_) | AdminCommand::Entries(_) | AdminCommand::Data(_),
+                _,
+            )) if self.active_repair().is_some() => {
                 let text = "this node is repairing its data; choose another one";
                 AdminReply::refused(RefusalReason::Busy, text).encode()
             }
@@ -794,6 +795,11 @@ impl Node {
             }
             Ok(AdminMessage::Command(AdminCommand::Entries(query), _)) => {
                 commands::read_entries(&mut self.parts, query)
+            }
+            Ok(AdminMessage::Command(AdminCommand::Data(query), _)) => {
+                let epoch = self.committed_membership().epoch;
+                self.parts.out.inspect(request, epoch, query);
+                return None;
             }
             Ok(AdminMessage::Command(AdminCommand::KeyUse(key), _)) => {
                 let is_used = self.parts.replica.raft().log().used_keys().contains(key);

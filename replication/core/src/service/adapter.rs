@@ -19,6 +19,7 @@ use bytes::Bytes;
 
 use super::BoxError;
 use super::codec::{self, DecodeError, Encoding, decode, decode_request, encode_reply};
+use super::data::{Data, Detail};
 use super::idempotency::{IdempotencyKeys, KeyUsage, KeyedWrite};
 use super::parallel::Filter;
 use super::rollback::{Call, Rollback};
@@ -471,6 +472,13 @@ impl<S: Service> StateMachine for Typed<S> {
         match &self.active_version {
             ActiveVersion::Previous(previous) => previous.plain_fields(),
             active => encode_plain_fields(&self.service, active.older()),
+        }
+    }
+
+    fn data(&self, detail: Detail, context: &QueryContext) -> Result<Data<'_>, String> {
+        match &self.active_version {
+            ActiveVersion::Previous(previous) => previous.data(detail, context),
+            _ => Data::of(&self.service, detail),
         }
     }
 

@@ -20,6 +20,7 @@ use super::rollback::{
 use super::time_use::Observer;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
+use super::trail::Trail;
 use super::wakes;
 use super::wall_clock::{AgreedClock, UnixTime};
 use crate::Format;
@@ -525,6 +526,21 @@ struct Scratch {
     attempt: Attempt,
     is_in_transaction: bool,
     has_rebuilt: bool,
+    /// Outlasts the call, but isn't part of the state either.
+    trail: Option<Box<Trail>>,
+}
+
+impl Effects {
+    /// Returns what has been recorded since the last call of this, and keeps recording.
+    pub(crate) fn take_trail(&mut self) -> Trail {
+        std::mem::take(self.scratch.trail.get_or_insert_default())
+    }
+
+    /// Returns the trail if one is being recorded, along with the events so far.
+    #[inline]
+    pub(crate) fn trail(&mut self) -> Option<(&mut Trail, &[(ClientId, Bytes)])> {
+        Some((self.scratch.trail.as_mut()?, &self.messages))
+    }
 }
 
 impl Scratch {
@@ -901,8 +917,16 @@ impl<'a, E> Context<'a, E> {
 
     /// Returns whether timer `id` is set and hasn't fired yet, whether or not it is overdue.
     pub fn is_timer_pending(&self, id: u64) -> bool {
+        self.timer_deadline(id).is_some()
+    }
+
+    pub(super) fn timer_deadline(&self, id: u64) -> Option<Instant> {
         self.look_at_timer(id);
-        self.effects.timers.get(id).is_some()
+        self.effects.timers.get(id)
+    }
+
+    pub(super) fn trail(&mut self) -> Option<&mut Trail> {
+        Some(self.effects.trail()?.0)
     }
 
     fn look_at_timer(&self, id: u64) {

@@ -1,7 +1,7 @@
 use crate::service::BoxError;
 use bytes::Bytes;
 
-use super::codec::{EncodeError, decode_message, encode_request, panic_unencodable};
+use super::codec::{EncodeError, decode_sent, encode_request, panic_unencodable};
 use super::typed::Service;
 use super::{Class, ClientHello};
 
@@ -70,11 +70,11 @@ impl<S: Service> Interface for S {
     }
 
     fn decode_reply(reply: Bytes) -> Result<S::Reply, BoxError> {
-        Ok(decode_message(&reply)?)
+        Ok(decode_sent(&reply)?)
     }
 
     fn decode_event(event: Bytes) -> Result<S::Event, BoxError> {
-        Ok(decode_message(&event)?)
+        Ok(decode_sent(&event)?)
     }
 }
 

@@ -1,11 +1,16 @@
-//! Turns serde's data model into compact JSON.
+//! Turns serde's data model into compact JSON, in the forms that docs/guide/http.md#values lists.
+//!
+//! The commands read the same forms.
 
 use std::ops::Range;
 
 use serde::ser::{self, Serialize, Serializer};
 use serde_json::Error;
 
-use super::NON_FINITE;
+use super::table::TYPE_NAME;
+
+/// How NaN, infinity and negative infinity are written, as in the JSON form of Protocol Buffers.
+pub const NON_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
 
 type Written = Result<(), Error>;
 
@@ -13,34 +18,139 @@ const SOME: &[u8] = br#"{"Some":"#;
 
 /// Returns the JSON form of `value`. Fails only if its `Serialize` implementation does.
 pub fn to_json<T: Serialize>(value: &T) -> Result<String, String> {
-    write(value, false)
+    Writer::new(Vec::with_capacity(128))
+        .write(value)?
+        .into_text()
 }
 
 /// Like [`to_json`], but each name of a field or variant starts with its index and a space.
-pub(super) fn to_indexed_json<T: Serialize>(value: &T) -> Result<String, String> {
-    write(value, true)
+pub fn to_indexed_json<T: Serialize>(value: &T) -> Result<String, String> {
+    let writer = Writer {
+        has_indexes: true,
+        ..Writer::new(Vec::new())
+    };
+    writer.write(value)?.into_text()
 }
 
-fn write<T: Serialize>(value: &T, has_indexes: bool) -> Result<String, String> {
-    let mut writer = Writer {
-        json: Vec::with_capacity(128),
-        has_indexes,
-        last_nullable: None,
+pub(super) fn append_json<T: Serialize>(json: &mut Vec<u8>, value: &T) -> Result<(), String> {
+    *json = Writer::new(std::mem::take(json)).write(value)?.json;
+    Ok(())
+}
+
+/// Where a table is in a service's state.
+pub(super) struct Place {
+    /// The fields and variants that lead to it, with dots between them.
+    pub(super) name: String,
+    /// The partition, list indexes and map keys that do, as JSON with commas between them.
+    pub(super) indexes: String,
+}
+
+/// Like [`to_json`] for a state whose tables are being lent. Each is written as its name.
+pub(super) fn to_json_with_places<T: Serialize>(
+    state: &T,
+    partition: Option<usize>,
+) -> Result<(String, Vec<Place>), String> {
+    let path = Path {
+        steps: Vec::from_iter(partition.map(Step::Index)),
+        places: Vec::new(),
     };
-    value
-        .serialize(&mut writer)
-        .map_err(|error| format!("the value's `Serialize` failed: {error}"))?;
-    String::from_utf8(writer.json).map_err(|error| error.to_string())
+    let writer = Writer {
+        path: Some(Box::new(path)),
+        ..Writer::new(Vec::new())
+    };
+    let mut writer = writer.write(state)?;
+    let places = writer.path.take().map(|path| path.places);
+    Ok((writer.into_text()?, places.unwrap_or_default()))
+}
+
+struct Path {
+    steps: Vec<Step>,
+    places: Vec<Place>,
+}
+
+enum Step {
+    Name(&'static str),
+    /// In a tuple, whose elements have different types, and so need different names.
+    Position(usize),
+    Index(usize),
+    /// Where the key's JSON is.
+    Key(Range<usize>),
+}
+
+impl Path {
+    fn place(&self, json: &[u8]) -> Place {
+        let (mut names, mut indexes) = (Vec::new(), Vec::new());
+        for step in &self.steps {
+            match step {
+                Step::Name(name) => names.push((*name).to_owned()),
+                Step::Position(position) => names.push(position.to_string()),
+                Step::Index(index) => indexes.push(index.to_string()),
+                Step::Key(key) => indexes.push(String::from_utf8_lossy(&json[key.clone()]).into()),
+            }
+        }
+        Place {
+            name: if names.is_empty() {
+                "table".to_owned()
+            } else {
+                names.join(".")
+            },
+            indexes: indexes.join(","),
+        }
+    }
 }
 
 struct Writer {
     json: Vec<u8>,
     has_indexes: bool,
+    path: Option<Box<Path>>,
     /// Where the option or unit begins that was completed last.
     last_nullable: Option<usize>,
 }
 
 impl Writer {
+    #[inline]
+    fn new(json: Vec<u8>) -> Self {
+        Self {
+            json,
+            has_indexes: false,
+            path: None,
+            last_nullable: None,
+        }
+    }
+
+    fn write<T: Serialize>(mut self, value: &T) -> Result<Self, String> {
+        match value.serialize(&mut self) {
+            Ok(()) => Ok(self),
+            Err(error) => Err(format!("the value's `Serialize` failed: {error}")),
+        }
+    }
+
+    #[inline]
+    fn into_text(self) -> Result<String, String> {
+        String::from_utf8(self.json).map_err(|error| error.to_string())
+    }
+
+    #[inline]
+    fn enter(&mut self, step: Step) {
+        if let Some(path) = &mut self.path {
+            path.steps.push(step);
+        }
+    }
+
+    #[inline]
+    fn leave(&mut self) {
+        if let Some(path) = &mut self.path {
+            path.steps.pop();
+        }
+    }
+
+    fn part<T: Serialize + ?Sized>(&mut self, step: Step, value: &T) -> Written {
+        self.enter(step);
+        value.serialize(&mut *self)?;
+        self.leave();
+        Ok(())
+    }
+
     fn scalar<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
         serde_json::to_writer(&mut self.json, value)
     }
@@ -65,7 +175,8 @@ impl Writer {
     }
 
     #[inline]
-    fn open_variant(&mut self, index: u32, name: &str) -> Written {
+    fn open_variant(&mut self, index: u32, name: &'static str) -> Written {
+        self.enter(Step::Name(name));
         self.json.push(b'{');
         self.name(index, name)?;
         self.json.push(b':');
@@ -144,8 +255,14 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     #[inline]
-    fn serialize_unit_struct(self, _: &str) -> Written {
-        self.serialize_unit()
+    fn serialize_unit_struct(self, name: &str) -> Written {
+        let Some(path) = self.path.as_mut().filter(|_| name == TYPE_NAME) else {
+            return self.serialize_unit();
+        };
+        let place = path.place(&self.json);
+        let name = format!("table {}", place.name);
+        path.places.push(place);
+        self.scalar(&name)
     }
 
     #[inline]
@@ -176,12 +293,13 @@ impl<'w> Serializer for &'w mut Writer {
         self,
         _: &str,
         index: u32,
-        name: &str,
+        name: &'static str,
         value: &T,
     ) -> Written {
         self.open_variant(index, name)?;
         value.serialize(&mut *self)?;
         self.json.push(b'}');
+        self.leave();
         Ok(())
     }
 
@@ -190,7 +308,7 @@ impl<'w> Serializer for &'w mut Writer {
         self,
         _: &str,
         index: u32,
-        name: &str,
+        name: &'static str,
         _: usize,
     ) -> Result<Compound<'w>, Error> {
         self.open_variant(index, name)?;
@@ -202,7 +320,7 @@ impl<'w> Serializer for &'w mut Writer {
         self,
         _: &str,
         index: u32,
-        name: &str,
+        name: &'static str,
         _: usize,
     ) -> Result<Compound<'w>, Error> {
         self.open_variant(index, name)?;
@@ -259,12 +377,16 @@ impl Compound<'_> {
     #[inline]
     fn close(self) -> Written {
         self.writer.json.extend_from_slice(self.closing.as_bytes());
+        let closes_variant = self.closing.len() > 1;
+        if closes_variant {
+            self.writer.leave();
+        }
         Ok(())
     }
 }
 
 macro_rules! impl_compound_serializers {
-    ($($kind:ident: $method:ident($($name:ident)?);)*) => {
+    ($($kind:ident: $method:ident($($name:ident)?) => $step:expr;)*) => {
         $(impl ser::$kind for Compound<'_> {
             type Ok = ();
             type Error = Error;
@@ -277,7 +399,7 @@ macro_rules! impl_compound_serializers {
                 self.separate();
                 $(self.writer.name(self.len - 1, $name)?;
                 self.writer.json.push(b':');)?
-                value.serialize(&mut *self.writer)
+                self.writer.part($step(self.len as usize - 1), value)
             }
 
             #[inline]
@@ -289,12 +411,12 @@ macro_rules! impl_compound_serializers {
 }
 
 impl_compound_serializers! {
-    SerializeSeq: serialize_element();
-    SerializeTuple: serialize_element();
-    SerializeTupleStruct: serialize_field();
-    SerializeTupleVariant: serialize_field();
-    SerializeStruct: serialize_field(name);
-    SerializeStructVariant: serialize_field(name);
+    SerializeSeq: serialize_element() => Step::Index;
+    SerializeTuple: serialize_element() => Step::Position;
+    SerializeTupleStruct: serialize_field() => Step::Position;
+    SerializeTupleVariant: serialize_field() => Step::Position;
+    SerializeStruct: serialize_field(name) => |_| Step::Name(name);
+    SerializeStructVariant: serialize_field(name) => |_| Step::Name(name);
 }
 
 /// Writes an object, and rewrites it as pairs at the end if one of its keys doesn't fit in a
@@ -334,9 +456,9 @@ impl ser::SerializeMap for Map<'_> {
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
         let writer = &mut *self.object.writer;
         let start = writer.json.len();
-        value.serialize(&mut *writer)?;
-        if let Some([_, value]) = self.entries.last_mut() {
-            *value = start..writer.json.len();
+        if let Some([key, written]) = self.entries.last_mut() {
+            writer.part(Step::Key(key.clone()), value)?;
+            *written = start..writer.json.len();
         }
         Ok(())
     }

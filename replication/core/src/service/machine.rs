@@ -9,6 +9,7 @@ use super::{
     Class, ClientId, Context, Descriptor, KeyUsage, MethodTable, Metrics, Partitions, QueryContext,
     Reply, Rules, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
 };
+use crate::service::data::{Data, Detail};
 use crate::service::table::Summary;
 
 /// A type-erased [`StateMachine`], which lets the applier, runtime and simulator be compiled once
@@ -101,6 +102,9 @@ pub trait Machine: Any + Send {
 
     /// See [`StateMachine::plain_fields`].
     fn plain_fields(&self) -> Option<Vec<u8>>;
+
+    /// See [`StateMachine::data`].
+    fn data(&self, detail: Detail, context: &QueryContext) -> Result<Data<'_>, String>;
 
     /// See [`StateMachine::view`].
     fn view(&self) -> Box<dyn SnapshotView>;
@@ -272,6 +276,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn plain_fields(&self) -> Option<Vec<u8>> {
         self.0.plain_fields()
+    }
+
+    fn data(&self, detail: Detail, context: &QueryContext) -> Result<Data<'_>, String> {
+        self.0.data(detail, context)
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {

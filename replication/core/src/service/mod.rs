@@ -11,13 +11,18 @@
 //! machine, and the node runs that as a boxed [`Machine`].
 
 mod adapter;
+mod alarms;
 #[doc(hidden)]
 pub mod audit;
 mod codec;
 mod context;
+#[doc(hidden)]
+pub mod data;
 pub(crate) mod events;
 mod idempotency;
 mod interface;
+#[doc(hidden)]
+pub mod json;
 mod machine;
 mod methods;
 mod metrics;
@@ -33,6 +38,8 @@ pub(crate) mod table;
 pub mod time_use;
 mod timeline;
 mod timers;
+#[doc(hidden)]
+pub mod trail;
 mod typed;
 mod version;
 #[doc(hidden)]
@@ -50,12 +57,14 @@ pub use table::ByteTable;
 use table::Summary;
 
 pub use adapter::Typed;
+pub use alarms::{Alarms, is_alarm_timer};
 pub use codec::{
-    DecodeError, KEY_LEN_MAX, Message, NESTING_MAX, decode, decode_message, encode, encoded_len,
+    DecodeError, KEY_LEN_MAX, Message, NESTING_MAX, Since, decode, decode_message, encode,
+    encoded_len,
 };
 #[doc(hidden)]
-pub use codec::{EncodeError, decode_request, encode_request, encode_row};
-pub(crate) use codec::{Encoding, Rules, type_name, without_paths};
+pub use codec::{EncodeError, decode_request, decode_sent, encode_request, encode_row_as_sent};
+pub(crate) use codec::{Encoding, Rules, encode_row, type_name, without_paths};
 pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
 pub use idempotency::{
@@ -432,6 +441,13 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn plain_fields(&self) -> Option<Vec<u8>> {
         None
+    }
+
+    /// Shows the state for the `data` command, as of `context`.
+    #[doc(hidden)]
+    fn data(&self, detail: data::Detail, context: &QueryContext) -> Result<data::Data<'_>, String> {
+        let _ = (detail, context);
+        Err("the service is a `StateMachine`, whose state only its own requests can show".into())
     }
 
     /// Describes the methods of the active version. Only wrappers override this.

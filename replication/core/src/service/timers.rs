@@ -11,9 +11,23 @@ use crate::mixing::mix;
 /// The maximum number of pending timers in a service. Each takes about 100 bytes.
 pub const TIMERS_MAX: usize = 1 << 20;
 
-/// A timer that has panicked waits as long as it is overdue, within these bounds.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// Short, because the next run sets the failed alarms aside, and all others wait for that.
+const ALARM_RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
+
+/// The timer of all [`Alarms`](super::Alarms) in a service or partition.
+pub(super) const ALARM_TIMER: u64 = u64::from_be_bytes(*b"\xffalarms0");
+
+/// What the service gets instead of [`ALARM_TIMER`] if its last run has panicked. It can't note
+/// that itself, because the run was undone.
+pub(super) const ALARM_RETRY: u64 = ALARM_TIMER + 1;
+
+/// Whatever has panicked waits as long as it is overdue, within bounds.
+pub(super) fn retry_delay(overdue: Duration) -> Duration {
+    overdue.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)
+}
 
 /// The reserved id of the timer that drives a [`MigratingTable`](crate::table::MigratingTable).
 ///
@@ -64,6 +78,14 @@ pub(crate) struct SavedTimer {
 impl SavedTimer {
     pub(crate) fn id(self) -> u64 {
         self.id
+    }
+
+    /// Returns the id to call the service with.
+    pub(crate) fn id_for_service(self) -> u64 {
+        match self.id {
+            ALARM_TIMER if self.overdue_since.is_some() => ALARM_RETRY,
+            id => id,
+        }
     }
 
     pub(crate) fn mask(self) -> u64 {
@@ -169,11 +191,24 @@ impl Timers {
     /// Makes a timer that failed at `now` fire again later. It stays overdue meanwhile.
     pub(crate) fn postpone(&mut self, timer: SavedTimer, now: Instant) {
         let since = timer.overdue_since.or(timer.at).unwrap_or(now);
+        let delay = match timer.id {
+            ALARM_TIMER => now
+                .since(since)
+                .clamp(ALARM_RETRY_DELAY_MIN, RETRY_DELAY_MAX),
+            _ => retry_delay(now.since(since)),
+        };
         self.restore(SavedTimer {
-            at: Some(now + now.since(since).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)),
+            at: Some(now + delay),
             overdue_since: Some(since),
             ..timer
         });
+    }
+
+    /// Makes the alarms look at the time of day, which has just been corrected.
+    pub(crate) fn wake_alarms(&mut self, now: Instant) {
+        if self.get(ALARM_TIMER).is_some() && !self.is_overdue(ALARM_TIMER, now) {
+            self.insert(ALARM_TIMER, now, self.pending().mask(ALARM_TIMER));
+        }
     }
 
     /// Returns the next timer that is due at `now`.

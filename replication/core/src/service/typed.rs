@@ -53,7 +53,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// a request. See [`StateMachine::VERSION`] for how a cluster switches versions.
     ///
     /// A new version may append variants to any enum, and add `#[serde(default)]` fields to any
-    /// struct in the state, including table rows. Any other change to a type needs a
+    /// struct in the state, including table rows. In a request, reply or event, they also need
+    /// [`Since`](super::Since). Any other change to a type needs a
     /// [`migration`](Self::migration). A binary that breaks these rules refuses to start. See
     /// `docs/guide/upgrading.md` in the source repository.
     const VERSION: u32 = 1;
@@ -75,6 +76,12 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     #[inline]
     fn oldest_form(request: Self::Request) -> Self::Request {
         request
+    }
+
+    /// Yields the state of each partition, or else the whole state.
+    #[doc(hidden)]
+    fn partition_states(&self) -> impl Iterator<Item: Serialize> {
+        std::iter::once(self)
     }
 
     /// Decides whether a request is a read or a write, based on the request alone.

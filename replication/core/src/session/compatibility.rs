@@ -13,12 +13,18 @@ use crate::service::{ClientHello, Descriptor, Fit};
 
 const HASH_TAG: u64 = 7;
 
+/// Stored in the verdict's byte.
+const READS_TRAILERS: u8 = 0x80;
+
 /// The default is that of a client that declares neither a service name nor types.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Compatibility {
     verdict: Verdict,
     /// Hash of the client's service name and schemas, or 0 if it sent no schemas.
     fingerprint: u64,
+    /// Whether the client is known to skip fields that later versions add. Format 1 can't store
+    /// this.
+    reads_trailers: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -27,7 +33,7 @@ enum Verdict {
     /// The active version understands every request that the client can send.
     #[default]
     Covered,
-    /// The client has newer enum variants. Only requests that use them are refused.
+    /// The client has newer variants or fields. Only requests that use them are refused.
     Ahead,
     /// Incompatible now, but the service saw the session under an earlier version.
     Outdated,
@@ -38,9 +44,9 @@ enum Verdict {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     Same,
-    /// Enum variants were appended.
+    /// Variants or marked fields were added.
     Extended,
-    /// Trailing enum variants were removed.
+    /// The last variants or marked fields were removed.
     Reduced,
     /// The same bytes may now mean something else.
     Broken,
@@ -73,7 +79,7 @@ impl Compatibility {
         let Some(client_hello) = ClientHello::parse(client_hello) else {
             let foreign = Self {
                 verdict: Verdict::Foreign,
-                fingerprint: 0,
+                ..Self::default()
             };
             return (foreign, Some("its ClientHello is malformed".into()));
         };
@@ -83,7 +89,7 @@ impl Compatibility {
         } else {
             0
         };
-        let (verdict, difference) = match client_hello.fit(active) {
+        let (verdict, difference) = match client_hello.fit_of_session(active) {
             Fit::Covered => (Verdict::Covered, None),
             Fit::Ahead => (Verdict::Ahead, None),
             Fit::Foreign(difference) => (Verdict::Foreign, Some(difference)),
@@ -91,26 +97,44 @@ impl Compatibility {
         let compatibility = Self {
             verdict,
             fingerprint,
+            reads_trailers: client_hello.reads_trailers() && !active.may_run_on_release_0_1(),
         };
         (compatibility, difference)
     }
 
     /// The compatibility after an upgrade to `new`, or `None` if the fingerprint isn't enough to
     /// tell and the client must open a new session.
-    pub(super) fn after_upgrade(self, change: Change, new: &Descriptor) -> Option<Self> {
+    pub(super) fn after_upgrade(
+        self,
+        change: Change,
+        [previous, new]: [&Descriptor; 2],
+    ) -> Option<Self> {
         // A client without schemas was only checked by service name, which never changes.
         if self.fingerprint == 0 || change == Change::Same {
             return Some(self);
         }
 
+        let is_exact = ClientHello::is_of(self.fingerprint, new);
+        let needs_trailers = new.field_in_trailer().is_some();
+        // A session from format 1 can only be recognized by its fingerprint.
+        let reads_trailers = self.reads_trailers
+            || (needs_trailers
+                && (is_exact || previous.client_hello().has_fingerprint(self.fingerprint)));
+
         let verdict = match (self.verdict, change) {
-            _ if ClientHello::is_of(self.fingerprint, new) => Verdict::Covered,
+            // If the client is from release 0.1, its next session tells it why it is refused.
+            _ if needs_trailers && !reads_trailers => return None,
+            _ if is_exact => Verdict::Covered,
             (Verdict::Covered, Change::Extended) => Verdict::Covered,
             (Verdict::Covered, Change::Reduced) => Verdict::Ahead,
             (Verdict::Covered, Change::Broken) => Verdict::Outdated,
             _ => return None,
         };
-        Some(Self { verdict, ..self })
+        Some(Self {
+            verdict,
+            reads_trailers,
+            ..self
+        })
     }
 
     #[inline]
@@ -130,12 +154,21 @@ impl Compatibility {
         if self == Self::default() {
             0
         } else {
-            mix(&[HASH_TAG, client, self.verdict as u64, self.fingerprint])
+            mix(&[HASH_TAG, client, self.flags().into(), self.fingerprint])
         }
     }
 
+    fn flags(self) -> u8 {
+        self.verdict as u8
+            | if self.reads_trailers {
+                READS_TRAILERS
+            } else {
+                0
+            }
+    }
+
     pub(super) fn write(self, to: &mut dyn Write) -> io::Result<()> {
-        to.write_all(&[self.verdict as u8])?;
+        to.write_all(&[self.flags()])?;
         write_u64s(to, [self.fingerprint])
     }
 
@@ -143,7 +176,8 @@ impl Compatibility {
     ///
     /// Safe to call on untrusted input.
     pub(super) fn parse(from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
-        let verdict = match from.u8()? {
+        let flags = from.u8()?;
+        let verdict = match flags & !READS_TRAILERS {
             0 => Verdict::Covered,
             1 => Verdict::Ahead,
             2 => Verdict::Outdated,
@@ -153,6 +187,7 @@ impl Compatibility {
         Ok(Self {
             verdict,
             fingerprint: from.u64()?,
+            reads_trailers: flags & READS_TRAILERS != 0,
         })
     }
 }

@@ -263,7 +263,7 @@ impl SessionTable {
             let before = self.sessions.get(handle).compatibility;
             let after = *verdicts
                 .entry(before)
-                .or_insert_with(|| before.after_upgrade(change, new));
+                .or_insert_with(|| before.after_upgrade(change, [previous, new]));
             let Some(compatibility) = after else {
                 self.remove_session(handle, SessionEnd::Evicted);
                 continue;

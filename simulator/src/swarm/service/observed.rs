@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::reasons::{KEY_REUSED, KEYS_FULL};
+use hovercraft_core::service::data::{Data, Detail};
 use hovercraft_core::service::{
     Descriptor, Effects, KeyUsage, Machine, MethodTable, Metrics, Partitions, ShortRead,
     SnapshotView, Versions, ViewOffer, time_use,
@@ -376,6 +377,10 @@ impl Machine for Observed {
 
     fn plain_fields(&self) -> Option<Vec<u8>> {
         self.machine.plain_fields()
+    }
+
+    fn data(&self, detail: Detail, context: &QueryContext) -> Result<Data<'_>, String> {
+        self.machine.data(detail, context)
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

@@ -1,6 +1,7 @@
 //! Tests of `simulator::check`, the API that users call to test their own services.
 
 mod feeds;
+mod fields;
 mod methods;
 #[expect(
     clippy::disallowed_methods,

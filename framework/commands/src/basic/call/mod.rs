@@ -1,12 +1,10 @@
-mod backup;
-
 use std::process::ExitCode;
 
 use bytes::Bytes;
 use hovercraft_config::text::escape;
 use hovercraft_core::service::check_key;
 
-use self::backup::{BackupArgs, VerifiedBackup};
+use super::verified_backup::{BackupArgs, VerifiedBackup};
 use crate::any_app::{AnyApp, Codec};
 use crate::args::ServiceArgs;
 use crate::catalog::catalog;

@@ -4,12 +4,14 @@ use std::ops::{ControlFlow, RangeInclusive};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use hovercraft_archive::{ArchiveError, Executed, History, Observer, Target};
 use hovercraft_config::text;
 use hovercraft_core::applier::{Committed, Effect};
 use hovercraft_core::log::entry::EntryKind;
-use hovercraft_core::service::Reply;
-use hovercraft_core::{ClusterId, LogIndex, Membership, Revocation, Settings, UnixTime};
+use hovercraft_core::service::trail::{Callback, Trigger};
+use hovercraft_core::service::{Reply, is_alarm_timer};
+use hovercraft_core::{ClientId, ClusterId, LogIndex, Membership, Revocation, Settings, UnixTime};
 use serde_json::{Value, json};
 
 use super::archive::{ArchiveArgs, ArchiveReader, range_table, replay_failure};
@@ -35,6 +37,7 @@ use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
     hovercraft cluster log ./archive\n  \
     hovercraft cluster log ./archive --since 2027-01-04T09:00:00Z\n  \
     hovercraft cluster log ./archive --since 2027-01-04 --until 2027-01-04\n  \
+    hovercraft cluster log ./archive --since 2027-01-04 --effects\n  \
     hovercraft cluster log ./archive --until end --client-key 7"
 )]
 pub(super) struct Args {
@@ -51,6 +54,9 @@ pub(super) struct Args {
     /// Print only the writes made with this client key.
     #[arg(long, value_name = "NUMBER")]
     client_key: Option<u64>,
+    /// Also print timers, alarms and session callbacks, and add the events that were sent.
+    #[arg(long)]
+    effects: bool,
     /// List the ranges as one JSON object.
     #[arg(long)]
     json: bool,
@@ -72,7 +78,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("--since is after --until"));
     }
 
-    if args.since.is_none() && args.until.is_none() && args.client_key.is_none() {
+    if args.since.is_none() && args.until.is_none() && args.client_key.is_none() && !args.effects {
         return list_ranges(histories, args.json);
     }
 
@@ -223,6 +229,7 @@ struct Filter {
     entries: RangeInclusive<LogIndex>,
     times: RangeInclusive<UnixTime>,
     client_key: Option<u64>,
+    has_effects: bool,
     has_start: bool,
     has_end: bool,
 }
@@ -247,6 +254,7 @@ impl Filter {
             entries: index_of(since).unwrap_or(0)..=index_of(until).unwrap_or(LogIndex::MAX),
             times: time_of(since).unwrap_or(UnixTime::EPOCH)..=time_of(until).unwrap_or(LATEST),
             client_key: args.client_key,
+            has_effects: args.effects,
             has_start: since.is_some(),
             has_end: args.until.is_some_and(|point| point != Point::End),
         };
@@ -303,7 +311,10 @@ impl<'a> JsonLine<'a> {
         self.json_field(name, Value::from(text));
     }
 
-    fn end(self) {
+    fn end_with_events(mut self, events: &[(ClientId, Bytes)], auditor: &Auditor) {
+        if !events.is_empty() {
+            self.json_field("events", auditor.format_events(events));
+        }
         self.0.extend_from_slice(b"}\n");
     }
 }
@@ -345,14 +356,74 @@ impl Printer<'_> {
                 line.json_field("reply", self.auditor.format_reply(reply.as_bytes()));
             }
         }
-        line.end();
+        if let Some(session) = operation
+            .entry
+            .request
+            .session
+            .filter(|_| self.filter.has_effects)
+        {
+            line.json_field("client", session.client);
+        }
+        line.end_with_events(&executed.trail.events, &self.auditor);
+    }
+
+    fn print_callback(&mut self, executed: &Executed<'_>, callback: &Callback) {
+        let Callback {
+            alarms,
+            events,
+            has_failed,
+            ..
+        } = callback;
+        let effect = match callback.trigger {
+            // The timer behind the alarms also fires just to look at the clock.
+            Trigger::Timer(id, _) if is_alarm_timer(id) => {
+                if alarms.is_empty() && events.is_empty() && !has_failed {
+                    return;
+                }
+                "alarms"
+            }
+            Trigger::Timer(..) => "timer",
+            Trigger::SessionOpened(_) => "session_opened",
+            Trigger::SessionClosed(..) => "session_closed",
+        };
+
+        let mut line = JsonLine::start(&mut self.lines, self.cluster, executed);
+        line.string_field("effect", effect);
+        match callback.trigger {
+            Trigger::Timer(id, partition) => {
+                if is_alarm_timer(id) {
+                    let format = |(key, at): &(String, UnixTime)| {
+                        format!(r#"{{"key":{key},"at":{}}}"#, json!(at))
+                    };
+                    let alarms = Vec::from_iter(alarms.iter().map(format));
+                    line.json_field("alarms", format_args!("[{}]", alarms.join(",")));
+                } else {
+                    line.json_field("timer", id);
+                }
+                if let Some(partition) = partition {
+                    line.json_field("partition", partition);
+                }
+            }
+            Trigger::SessionOpened(ClientId(client)) => line.json_field("client", client),
+            Trigger::SessionClosed(ClientId(client), reason) => {
+                line.json_field("client", client);
+                line.json_field("reason", json!(reason));
+            }
+        }
+        if *has_failed {
+            line.string_field(
+                "error",
+                "the call failed and was undone; it runs again later",
+            );
+        }
+        line.end_with_events(events, &self.auditor);
     }
 
     fn print_change(&mut self, executed: &Executed<'_>, name: &str, value: &Value) {
         let mut line = JsonLine::start(&mut self.lines, self.cluster, executed);
         line.string_field("effect", name);
         line.json_field(name, value);
-        line.end();
+        line.end_with_events(&executed.trail.events, &self.auditor);
     }
 
     fn flush(&mut self) {
@@ -364,10 +435,20 @@ impl Printer<'_> {
 }
 
 impl Observer for Printer<'_> {
+    fn wants_trail(&self) -> bool {
+        self.filter.has_effects
+    }
+
     fn executed(&mut self, executed: &Executed<'_>) {
         const CHECKED: &str = "the replay already parsed this entry";
 
         let Committed { entry, body, .. } = executed.operation;
+        // Callbacks have no key. Those of a request's entry are for sessions that ended before it.
+        let prints_callbacks = self.filter.client_key.is_none() && self.filter.accepts(executed);
+        for callback in executed.trail.callbacks.iter().filter(|_| prints_callbacks) {
+            self.print_callback(executed, callback);
+        }
+
         match entry.kind {
             EntryKind::Request if !entry.read_only && self.filter.accepts(executed) => {
                 self.print_write(executed)

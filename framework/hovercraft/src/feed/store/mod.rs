@@ -1,10 +1,12 @@
 use std::fmt;
 
 use hovercraft_core::service::{
-    Message, NESTING_MAX, QueryContext, decode, decode_message, encode_row, wakes,
+    Message, NESTING_MAX, QueryContext, data, decode, decode_sent, encode, encode_row_as_sent,
+    wakes,
 };
 use hovercraft_core::table::Table;
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct as _;
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::cursor::Cursor;
 use super::page::{Entry, Page};
@@ -42,13 +44,13 @@ const ENDS_KEY: u8 = 0;
 /// A feed is built on [tables](Table), so it can outgrow memory and counts against the quota. It
 /// grows until the service calls [`trim`](Self::trim) or [`keep`](Self::keep).
 ///
-/// Cursors hash the encoded events, so their encoding must be stable. Make `T` an enum, since later
-/// versions of the service can append variants but can't add fields. For the same reason, `T` must
-/// not contain a `HashMap` or `HashSet`.
+/// Later versions of the service can append variants to `T`, and add fields with
+/// [`Since`](crate::Since). Cursors hash the encoded events, so `T` must not contain a `HashMap` or
+/// `HashSet`.
 ///
 /// # Panics
 /// Like a [`Table`], a feed panics if a value of `T` fails to serialize.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 #[serde(bound = "T: Message")]
 pub struct Feed<T> {
     /// Events by number, contiguous up to the head. A feed from the backup of a pre-release
@@ -56,6 +58,18 @@ pub struct Feed<T> {
     rows: Table<u64, Row<T>>,
     /// A table rather than a plain field, so that a failed transaction rolls it back with `rows`.
     ends: Table<u8, Ends>,
+}
+
+impl<T: Message> Serialize for Feed<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.rows.lend(|row| row.event) {
+            return data::serialize_lent(serializer);
+        }
+        let mut fields = serializer.serialize_struct("Feed", 2)?;
+        fields.serialize_field("rows", &self.rows)?;
+        fields.serialize_field("ends", &self.ends)?;
+        fields.end()
+    }
 }
 
 #[doc(hidden)]
@@ -108,13 +122,15 @@ impl<T: Message> Feed<T> {
         // Encode the event as deeply nested as it will be in a reply. Each leading `1` is the
         // encoding of a `Some` around it.
         let mut nested = vec![1; REPLY_LEVELS];
-        encode_row(&mut nested, &event).map_err(|_| PushError::Undecodable)?;
+        // A build with more fields than the active version must compute the same cursor.
+        encode_row_as_sent(&mut nested, &event, context.version())
+            .map_err(|_| PushError::Undecodable)?;
         let bytes = &nested[REPLY_LEVELS..];
         if bytes.len() > EVENT_BYTES_MAX {
             return Err(PushError::TooLarge { bytes: bytes.len() });
         }
-        if decode_message::<InReply<T>>(&nested).is_err() {
-            return Err(if decode::<T>(bytes).is_ok() {
+        if decode_sent::<InReply<T>>(&nested).is_err() {
+            return Err(if decode::<T>(&encode(&event)).is_ok() {
                 PushError::TooDeep
             } else {
                 PushError::Undecodable

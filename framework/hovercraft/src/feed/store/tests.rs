@@ -227,7 +227,7 @@ fn the_deepest_event_fits_a_reply_and_a_deeper_one_is_refused() {
     );
 
     let reply = encode(&([1_u8; 6], feed.read(Cursor::default())));
-    assert!(decode_message::<Option<Option<InFourLevels<Page<Chain>>>>>(&reply).is_ok());
+    assert!(decode_sent::<Option<Option<InFourLevels<Page<Chain>>>>>(&reply).is_ok());
 }
 
 #[test]
@@ -382,7 +382,7 @@ proptest! {
 fn replicas_compare_a_feed_without_serializing_the_fields_beside_it() {
     static SERIALIZED: AtomicUsize = AtomicUsize::new(0);
 
-    fn count<S: serde::Serializer>(names: &[String], to: S) -> Result<S::Ok, S::Error> {
+    fn count<S: Serializer>(names: &[String], to: S) -> Result<S::Ok, S::Error> {
         SERIALIZED.fetch_add(1, Ordering::Relaxed);
         names.serialize(to)
     }

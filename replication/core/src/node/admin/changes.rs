@@ -180,9 +180,10 @@ impl ChangePlanner<'_> {
             }
             AdminCommand::Snapshot(0) => self.request_snapshot(LogIndex::MAX),
             AdminCommand::Snapshot(min_index) => self.request_snapshot(min_index),
-            AdminCommand::Chunk(_) | AdminCommand::Entries(_) | AdminCommand::KeyUse(_) => {
-                Ok(Change::None)
-            }
+            AdminCommand::Chunk(_)
+            | AdminCommand::Entries(_)
+            | AdminCommand::KeyUse(_)
+            | AdminCommand::Data(_) => Ok(Change::None),
         }
     }
 

@@ -1,9 +1,10 @@
 use bytes::Bytes;
 use r2p2::Address;
-use r2p2::server::{IncomingRequest, write_response};
+use r2p2::server::IncomingRequest;
 use r2p2::wire::{ClientKey, Extensions};
 
 use crate::admin::{AdminMessage, AdminReply, Query, RefusalReason};
+use crate::applier::AdminReplyTo;
 
 /// An operator's request, addressed to the node or its group rather than to the service.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,6 +61,10 @@ impl AdminRequest {
     ///
     /// `epoch` is the epoch of the node's membership.
     pub fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
+        self.reply_to(epoch, packet_max).send(body, send);
+    }
+
+    pub(crate) fn reply_to(&self, epoch: u64, packet_max: usize) -> AdminReplyTo {
         let extensions = Extensions {
             admin: true,
             epoch: Some(epoch),
@@ -69,10 +74,11 @@ impl AdminRequest {
             entry_index: self.nonce,
             ..Extensions::default()
         };
-
-        let written = write_response(self.rid, extensions, body, packet_max, &mut |packet| {
-            send(packet)
-        });
-        verify!(written.is_ok(), "admin replies fit in an R2P2 message");
+        AdminReplyTo {
+            address: self.from,
+            rid: self.rid,
+            extensions,
+            packet_max,
+        }
     }
 }

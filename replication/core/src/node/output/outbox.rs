@@ -14,11 +14,13 @@ use r2p2::{Address, Digest};
 use super::admin_request::AdminRequest;
 use super::counters::Counters;
 use super::work::{Destination, Output, StopReason};
+use crate::applier::Inspection;
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{Envelope, Message};
+use crate::service::data::DataQuery;
 use crate::snapshot::{SnapshotRequest, SnapshotStoreWork};
 
 #[derive(Debug)]
@@ -349,6 +351,12 @@ impl Outbox {
         request.respond(epoch, body, packet_max, &mut |packet| {
             self.outputs.push_back(Output::Client { to, packet })
         });
+    }
+
+    /// Leaves the reply to the applier, which has the data.
+    pub(crate) fn inspect(&mut self, request: &AdminRequest, epoch: u64, query: DataQuery) {
+        let reply_to = request.reply_to(epoch, self.packet_max.min(BASE_PACKET_MAX));
+        self.apply(Work::Inspect(Box::new(Inspection { query, reply_to })));
     }
 
     /// Checks that an `Output::Stop` is queued only after stopping, and ahead of any other output.

@@ -9,14 +9,14 @@
 //! other item has a byte of its own, so we limit the items of all lists and maps together to the
 //! length of the input, plus an allowance.
 
-use postcard::de_flavors::Slice;
 use serde::de::value::U32Deserializer;
 use serde::de::{
     Deserialize, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess,
     Visitor,
 };
 
-use super::{Malformed, byte_lists};
+use super::trailer::{Postcard, Trailer, UnknownSections};
+use super::{Malformed, byte_lists, marked_version};
 
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
@@ -30,27 +30,75 @@ impl Limits {
         empty_items: usize::MAX,
     };
 
-    /// Returns the value at the start of `bytes`, and the rest.
+    /// Returns the stored value at the start of `bytes`, and the rest.
     #[inline(always)]
     pub(super) fn decode<'de, T: Deserialize<'de>>(
         self,
         bytes: &'de [u8],
     ) -> Result<(T, &'de [u8]), Malformed> {
+        self.decode_base(bytes, Trailer::STORED, UnknownSections::Ignored)
+    }
+
+    /// Returns the message at the start of `bytes`, and what follows its sections.
+    #[inline(always)]
+    pub(super) fn decode_sent<'de, T: Deserialize<'de>>(
+        self,
+        bytes: &'de [u8],
+        unknown: UnknownSections,
+    ) -> Result<(T, &'de [u8]), Malformed> {
+        // Only decoding the base shows where it ends.
+        let (value, rest) = self.decode_base(bytes, Trailer::EMPTY, unknown)?;
+        if Trailer::is_at_start_of(rest) {
+            return self.decode_again(bytes, rest, unknown);
+        }
+        Ok((value, rest))
+    }
+
+    #[inline(never)]
+    fn decode_again<'de, T: Deserialize<'de>>(
+        self,
+        bytes: &'de [u8],
+        after_base: &'de [u8],
+        unknown: UnknownSections,
+    ) -> Result<(T, &'de [u8]), Malformed> {
+        let (trailer, rest) = Trailer::parse(after_base)?;
+        let (value, _) = self.decode_base(bytes, trailer, unknown)?;
+        Ok((value, rest))
+    }
+
+    /// Returns a value whose marked fields come from `trailer`, and what follows its base.
+    #[inline(always)]
+    pub(super) fn decode_base<'de, T: Deserialize<'de>>(
+        self,
+        bytes: &'de [u8],
+        trailer: Trailer<'de>,
+        unknown: UnknownSections,
+    ) -> Result<(T, &'de [u8]), Malformed> {
+        let has_sections = trailer.newest() > 0;
         let mut input = Input {
-            postcard: postcard::Deserializer::from_bytes(bytes),
+            postcard: Postcard::from_bytes(bytes),
+            trailer,
             len: bytes.len(),
             items_left: bytes.len().saturating_add(self.empty_items),
         };
         let value = T::deserialize(Decoder {
             input: &mut input,
             depth_left: self.depth,
-        })?;
-        Ok((value, input.postcard.finalize()?))
+        });
+
+        // The compiler knows whether there are sections, but not that the decoder adds none.
+        let trailer = std::mem::ManuallyDrop::new(input.trailer);
+        if has_sections {
+            let finished = std::mem::ManuallyDrop::into_inner(trailer).finish(unknown);
+            value.as_ref().map_err(|error| *error).and(finished)?;
+        }
+        Ok((value?, input.postcard.finalize()?))
     }
 }
 
 struct Input<'de> {
-    postcard: postcard::Deserializer<'de, Slice<'de>>,
+    postcard: Postcard<'de>,
+    trailer: Trailer<'de>,
     len: usize,
     items_left: usize,
 }
@@ -129,10 +177,19 @@ impl<'de> Deserializer<'de> for Decoder<'_, 'de> {
     #[inline]
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Malformed> {
-        visitor.visit_newtype_struct(self)
+        let Some(version) = marked_version(name) else {
+            return visitor.visit_newtype_struct(self);
+        };
+
+        let Self { input, depth_left } = self;
+        let entered = input.trailer.enter(version, &mut input.postcard);
+        let entered = entered.ok_or(Malformed::Absent)?;
+        let value = visitor.visit_newtype_struct(Decoder { input, depth_left });
+        input.trailer.leave(entered, &mut input.postcard);
+        value
     }
 
     #[inline]
@@ -262,7 +319,11 @@ impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
             return Ok(None);
         };
         self.remaining = remaining;
-        seed.deserialize(self.reader.reborrow()).map(Some)
+        match seed.deserialize(self.reader.reborrow()) {
+            // A derived implementation then uses the field's default, and asks for the next one.
+            Err(Malformed::Absent) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Callers preallocate from this hint, so don't trust a count that the input is too short for.

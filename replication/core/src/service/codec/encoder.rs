@@ -16,7 +16,8 @@ use std::convert::Infallible;
 use serde::ser::{self, Serialize, Serializer};
 
 use super::fault::{EncodeError, Fault};
-use super::{EMPTY_ITEMS_MAX, NESTING_MAX, byte_lists};
+use super::trailer::TrailerWriter;
+use super::{EMPTY_ITEMS_MAX, NESTING_MAX, byte_lists, marked_version};
 use crate::service::schema::{Field, Schema, Shape, ShapeId, Variant};
 
 type Encoded<T = ()> = Result<T, EncodeError>;
@@ -31,6 +32,8 @@ pub(crate) struct Encoding<'s> {
     is_guarded: bool,
     is_normalized: bool,
     is_message: bool,
+    /// The last version whose marked fields go to the trailer. With 0, all of them stay in place.
+    newest_section: u32,
     misnamed: Option<&'s Misnamed>,
 }
 
@@ -44,6 +47,7 @@ impl<'s> Encoding<'s> {
         is_guarded: false,
         is_normalized: false,
         is_message: false,
+        newest_section: 0,
         misnamed: None,
     };
 
@@ -75,6 +79,15 @@ impl<'s> Encoding<'s> {
         }
     }
 
+    /// Moves the marked fields up to `version` to the trailer, and leaves out later ones.
+    #[inline]
+    pub(crate) fn sent_in(self, version: u32) -> Self {
+        Self {
+            newest_section: version,
+            ..self
+        }
+    }
+
     pub(crate) fn recording(self, misnamed: &'s Misnamed) -> Self {
         Self {
             misnamed: Some(misnamed),
@@ -85,9 +98,21 @@ impl<'s> Encoding<'s> {
     /// Appends `value` to `bytes`. After an error, they end with a part of it.
     #[inline]
     pub(crate) fn append<T: Serialize + ?Sized>(self, bytes: &mut Vec<u8>, value: &T) -> Encoded {
+        self.append_with(bytes, value, |_| ())
+    }
+
+    /// Like [`append`](Self::append), and passes the offset of each section to `on_section`.
+    #[inline]
+    pub(super) fn append_with<T: Serialize + ?Sized>(
+        self,
+        bytes: &mut Vec<u8>,
+        value: &T,
+        on_section: impl FnMut(usize),
+    ) -> Encoded {
         let start = bytes.len();
         let mut output = Output {
             bytes,
+            trailer: TrailerWriter::new(self.newest_section > 0),
             encoding: self,
             item_count: 0,
         };
@@ -100,6 +125,7 @@ impl<'s> Encoding<'s> {
                 usize::MAX
             },
         })?;
+        output.trailer.finish(output.bytes, on_section);
 
         let items_max = output.bytes.len() - start + EMPTY_ITEMS_MAX;
         if self.is_message && self.is_guarded && output.item_count > items_max {
@@ -127,6 +153,7 @@ impl<'s> Encoding<'s> {
 
 struct Output<'s> {
     bytes: &'s mut Vec<u8>,
+    trailer: TrailerWriter,
     encoding: Encoding<'s>,
     item_count: usize,
 }
@@ -209,6 +236,24 @@ impl<'a, 's> Encoder<'a, 's> {
             None => return Err(Fault::TooDeep.into()),
         }
         Ok(self)
+    }
+
+    fn write_to_section<T: Serialize + ?Sized>(self, version: u32, field: &T) -> Encoded {
+        let Self { output, .. } = self;
+        // The build of the active version doesn't have this field, and must send the same bytes.
+        if guard!(
+            "field-of-inactive-version",
+            version > output.encoding.newest_section
+        ) {
+            return Ok(());
+        }
+
+        let start = output.bytes.len();
+        let outer = std::mem::replace(&mut output.trailer.inside, version);
+        field.serialize(Encoder { output, ..self })?;
+        output.trailer.inside = outer;
+        output.trailer.take_field(version, output.bytes, start);
+        Ok(())
     }
 
     /// Starts a list or map.
@@ -426,12 +471,17 @@ impl<'a, 's> Serializer for Encoder<'a, 's> {
     }
 
     #[inline]
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(mut self, _: &str, value: &T) -> Encoded {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(mut self, name: &str, value: &T) -> Encoded {
         let inner = match self.shape {
             Shape::Newtype(_, inner) => Some(*inner),
             _ => None,
         };
-        value.serialize(self.part(inner))
+        match marked_version(name) {
+            Some(version) if version > self.output.trailer.inside => {
+                self.part(inner).write_to_section(version, value)
+            }
+            _ => value.serialize(self.part(inner)),
+        }
     }
 
     #[inline]

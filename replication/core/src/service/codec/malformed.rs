@@ -26,6 +26,11 @@ pub(crate) enum Malformed {
     TooDeep,
     #[error("they claim more items than they hold")]
     TooManyItems,
+    #[error("they have fields of a later version that are out of order, unknown or too long")]
+    Section,
+    /// A marked field has no section. The struct around it catches this, and uses the default.
+    #[error("they lack a field that has no default")]
+    Absent,
 }
 
 impl From<DeserializerError<UnexpectedEnd, Infallible>> for Malformed {

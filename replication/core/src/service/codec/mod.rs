@@ -6,8 +6,10 @@ mod encoder;
 mod fault;
 mod malformed;
 mod rules;
+mod since;
 #[cfg(test)]
 mod tests;
+mod trailer;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -23,6 +25,10 @@ pub use fault::EncodeError;
 pub(crate) use fault::Fault;
 pub(crate) use malformed::Malformed;
 pub(crate) use rules::Rules;
+pub use since::Since;
+pub(crate) use since::marked_version;
+use trailer::UnknownSections;
+pub(crate) use trailer::{Postcard, Trailer};
 
 /// The maximum nesting depth of enums, options, sequences and maps in a request, reply or event.
 ///
@@ -77,19 +83,58 @@ pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
 /// Encodes a request, or fails if the nodes would not get the same value.
 pub fn encode_request<T: Message>(request: &T) -> Result<Bytes, EncodeError> {
     let encoding = Encoding::guarded(Known::schema_of::<T>()).of_message();
-    encoding.encode(request).map(Bytes::from)
+    let encoding = encoding.sent_in(u32::MAX);
+    let mut bytes = Vec::new();
+    let mut sections = Vec::new();
+    encoding.append_with(&mut bytes, request, |start| sections.push(start))?;
+    if !sections.is_empty() {
+        bytes.truncate(len_without_defaults::<T>(&bytes, &sections, encoding));
+    }
+    Ok(bytes.into())
+}
+
+/// Drops the last `sections` of a request as long as a node would fill in the same values. It is
+/// then what an older client sends, and so works before the version switch.
+///
+/// Only serde knows the defaults, and `==` would take -0.0 for 0.0, so this compares encodings.
+#[inline(never)]
+fn len_without_defaults<T: Message>(
+    request: &[u8],
+    sections: &[usize],
+    how: Encoding<'_>,
+) -> usize {
+    // The base is left out of the comparison, because a `HashMap` in it changes its order.
+    let trailer = request.get(sections[0]..);
+    let is_enough = |len: &usize| {
+        let value = decode_sent::<T>(&request[..*len]).ok();
+        let again = value.and_then(|value| how.encode(&value).ok());
+        again.is_some_and(|again| again.get(sections[0]..) == trailer)
+    };
+    let shorter = sections.iter().copied().rev().take_while(is_enough);
+    shorter.last().unwrap_or(request.len())
 }
 
 /// Appends the bytes that a table would now store for `row`. Where format 2 fails, format 1 panics.
 #[inline]
-pub fn encode_row<T: Message>(bytes: &mut Vec<u8>, row: &T) -> Result<(), EncodeError> {
+pub(crate) fn encode_row<T: Message>(bytes: &mut Vec<u8>, row: &T) -> Result<(), EncodeError> {
+    encode_row_as_sent(bytes, row, 0)
+}
+
+/// Checks a value like a row, but appends the bytes that it has in a message of `version`. These
+/// are the same in all builds, whatever fields later versions have added.
+#[inline]
+pub fn encode_row_as_sent<T: Message>(
+    bytes: &mut Vec<u8>,
+    row: &T,
+    version: u32,
+) -> Result<(), EncodeError> {
     let is_guarded = Rules::guard_rows();
     let encoding = if is_guarded {
         Encoding::guarded(Known::schema_of::<T>()).normalized()
     } else {
         Encoding::VERBATIM
     };
-    match encoding.append(bytes, row) {
+    match encoding.sent_in(version).append(bytes, row) {
         Err(why) if !is_guarded => panic_unencodable::<T>(&why),
         result => result,
     }
@@ -102,7 +147,8 @@ pub(super) fn encode_reply<T: Message>(value: &T, context: &QueryContext, reply:
         Format::FIRST => Encoding::VERBATIM,
         _ => Encoding::guarded(Known::schema_of::<T>()).normalized(),
     };
-    if let Err(why) = reply.write_with(|bytes| encoding.of_message().append(bytes, value)) {
+    let encoding = encoding.of_message().sent_in(context.version());
+    if let Err(why) = reply.write_with(|bytes| encoding.append(bytes, value)) {
         reply.fail(&format!(
             "{REPLY_TOO_LARGE}{}",
             explain_unsent::<T>(&why, format)
@@ -117,7 +163,8 @@ pub(super) fn encode_event<T: Serialize>(event: &T, context: &QueryContext) -> B
         Format::FIRST => Encoding::VERBATIM,
         _ => Encoding::guarded(None).normalized(),
     };
-    let encoded = encoding.of_message().encode(event).unwrap_or_else(|why| {
+    let encoding = encoding.of_message().sent_in(context.version());
+    let encoded = encoding.encode(event).unwrap_or_else(|why| {
         let why = explain_unsent::<T>(&why, format);
         tracing::warn!(index = context.index(), "an event {why}");
         Vec::new()
@@ -165,7 +212,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     reject_trailing(decode_prefix(bytes))
 }
 
-/// Decodes a request, reply or event.
+/// Decodes untrusted bytes from [`encode`], such as the request of a
+/// [`StateMachine`](super::StateMachine).
 ///
 /// # Errors
 /// Same as [`decode`], but also fails if the value is nested deeper than [`NESTING_MAX`] levels, or
@@ -173,6 +221,19 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let decoded = message_limits()
         .decode(bytes)
+        .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()));
+    reject_trailing(decoded)
+}
+
+/// Decodes a request without a key, a reply or an event of a [`Service`](super::Service), ignoring
+/// the fields of later versions. Fails like [`decode_message`].
+pub fn decode_sent<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    // A client that knows of no events must not take one for `()` with a trailer.
+    if size_of::<T>() == 0 {
+        return decode_message(bytes);
+    }
+    let decoded = message_limits()
+        .decode_sent(bytes, UnknownSections::Ignored)
         .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()));
     reject_trailing(decoded)
 }
@@ -204,11 +265,18 @@ fn reject_trailing<T>(decoded: Result<(T, &[u8]), DecodeError>) -> Result<T, Dec
 /// malformed.
 #[inline(always)]
 pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
-    let (request, rest) = message_limits().decode(bytes).ok()?;
+    let decoded = message_limits().decode_sent(bytes, UnknownSections::Refused);
+    let (request, rest) = decoded.ok()?;
     if rest.is_empty() {
         return Some((request, None));
     }
     Some((request, Some(decode_key(rest)?)))
+}
+
+/// Returns the sections of a request.
+pub(super) fn trailer_of<T: DeserializeOwned>(bytes: &[u8]) -> Option<Trailer<'_>> {
+    let base = message_limits().decode_base::<T>(bytes, Trailer::EMPTY, UnknownSections::Refused);
+    Some(Trailer::parse(base.ok()?.1).ok()?.0)
 }
 
 fn decode_key(bytes: &[u8]) -> Option<&str> {

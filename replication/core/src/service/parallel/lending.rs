@@ -45,9 +45,15 @@ pub trait Partitions {
     #[doc(hidden)]
     fn drop_timer(&mut self, partition: u64, wakeups: &mut Timers) -> Option<u64>;
 
-    /// Makes the partition's next timer, which failed at `now`, fire later, and updates its wake-up.
+    /// Makes the partition's next timer, which failed at `now`, fire later, updates its wake-up,
+    /// and returns the timer's id.
     #[doc(hidden)]
-    fn postpone_timer(&mut self, partition: u64, now: Instant, wakeups: &mut Timers);
+    fn postpone_timer(&mut self, partition: u64, now: Instant, wakeups: &mut Timers)
+    -> Option<u64>;
+
+    /// Makes the alarms of all partitions look at the time of day, and updates their wake-ups.
+    #[doc(hidden)]
+    fn wake_alarms(&mut self, now: Instant, wakeups: &mut Timers);
 }
 
 /// Limits workers to the requests and row layouts of an older active version.
@@ -176,12 +182,29 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         self.pop_timer(partition, wakeups).map(|(id, _)| id)
     }
 
-    fn postpone_timer(&mut self, partition: u64, now: Instant, wakeups: &mut Timers) {
+    fn postpone_timer(
+        &mut self,
+        partition: u64,
+        now: Instant,
+        wakeups: &mut Timers,
+    ) -> Option<u64> {
         let timers = &mut self.parts.partition_mut(partition).timers;
-        if let Some(timer) = timers.first_due(now) {
-            timers.postpone(timer, now);
-        }
+        let timer = timers
+            .first_due(now)
+            .inspect(|timer| timers.postpone(*timer, now));
         wakeups.set_wakeup(partition, timers.next());
+        timer.map(|timer| timer.id())
+    }
+
+    fn wake_alarms(&mut self, now: Instant, wakeups: &mut Timers) {
+        for partition in 0..Kind::COUNT as u64 {
+            let timers = &mut self.parts.partition_mut(partition).timers;
+            let before = timers.next();
+            timers.wake_alarms(now);
+            if timers.next() != before {
+                wakeups.set_wakeup(partition, timers.next());
+            }
+        }
     }
 }
 

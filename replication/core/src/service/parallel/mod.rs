@@ -257,6 +257,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         let Some((id, set)) = self.pop_timer(number, context.timers_mut()) else {
             return;
         };
+        if let Some(trail) = context.trail() {
+            trail.name_timer(id, number);
+        }
 
         if set == PartitionSet::EMPTY {
             self.with_partition_mut(number, context, |state, context| in_one(state, id, context));
@@ -272,9 +275,10 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     fn pop_timer(&mut self, number: u64, wakeups: &mut Timers) -> Option<(u64, PartitionSet)> {
         let timers = &mut self.parts.partition_mut(number).timers;
         let (_, id, partitions) = timers.iter_with_partitions().next()?;
+        let timer = timers.save(id);
         timers.cancel(id);
         wakeups.set_wakeup(number, timers.next());
-        Some((id, PartitionSet(partitions)))
+        Some((timer.id_for_service(), PartitionSet(partitions)))
     }
 
     fn collect_metrics(&self, collect: fn(&S, &mut Metrics), metrics: &mut Metrics) {

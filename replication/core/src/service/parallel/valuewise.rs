@@ -108,6 +108,10 @@ impl<S: ParallelService> Service for Parallel<S> {
     const PARTITION_COUNT: usize = S::PARTITIONS;
     const METHODS: &'static [Method] = S::METHODS;
 
+    fn partition_states(&self) -> impl Iterator<Item: Serialize> {
+        self.iter()
+    }
+
     fn oldest_form(request: S::Request) -> S::Request {
         S::oldest_form(request)
     }

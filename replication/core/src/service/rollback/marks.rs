@@ -12,8 +12,8 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 
 use super::Image;
-use crate::service::Message;
 use crate::service::table::{ByteTable, MigratingTable, Table};
+use crate::service::{Alarms, Message};
 
 /// Saving an entry of this size costs about as much as the rest of a write, so it's always worth it.
 const FREE_BYTES: usize = 256;
@@ -305,6 +305,7 @@ known!(
 known!([K, V] Table<K, V>, [K, Old, New] MigratingTable<K, Old, New> => [
     "contains" "delete" "get" "is_empty" "iter" "len" "prefetch" "put" "range" "size" "with_prefix"
 ]);
+known!([K] Alarms<K> => ["cancel" "get" "is_due" "is_empty" "len" "set" "take_due"]);
 known!([] ByteTable => [
     "delete" "get" "get_pinned" "is_empty" "iter" "len" "prefetch" "put" "range" "set" "size"
     "with_prefix"

@@ -2,7 +2,8 @@
 //!
 //! A schema extends an older one if every old value keeps its meaning. Enums may gain variants at
 //! the end. Structs in the state may gain fields that have defaults, unless they are part of a
-//! table key, because keys are never re-encoded. Fields and variants are matched by name. Type
+//! table key, because keys are never re-encoded. In a message, such a field must also be marked
+//! with a later version than all others. Fields and variants are matched by name. Type
 //! names don't matter, and a newtype is equivalent to the type that it wraps.
 //!
 //! A client can send any schema in its `ClientHello`, so the work must be bounded for all inputs.
@@ -18,7 +19,7 @@ const PARTS_MAX: usize = 1 << 16;
 /// What the schemas describe, which determines the allowed changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rules {
-    /// No new fields, because the receiver can't tell which layout the sender used.
+    /// New fields must be marked, because the receiver can't tell which layout the sender used.
     Message,
     /// Like `Message`, but a service without events may introduce them.
     Event,
@@ -73,10 +74,27 @@ pub(crate) enum SchemaMismatch {
     )]
     NewKeyField { path: String, table: String },
     #[error(
-        "the field `{path}` is new, and requests, replies and events cannot get new fields; \
-         append a new variant instead, or mark a method's new argument with `#[since(…)]`"
+        "the field `{path}` is new; mark it with the version that adds it, as in \
+         `#[serde(default, with = \"hovercraft::Since::<2>\")]`, or with `#[since(2)]` if it is a \
+         method's argument"
     )]
     NewMessageField { path: String },
+    #[error(
+        "the field `{path}` is new, but its mark names version {version}; change `Since::<{version}>` \
+         to the version that adds it"
+    )]
+    EarlyMark { path: String, version: u32 },
+    #[error(
+        "{place}{was} has become {is}; a field of a request, reply or event must keep the `Since` \
+         that it was added with, or stay without one",
+        was = describe_mark(*.was),
+        is = describe_mark(*.is)
+    )]
+    MarkChanged {
+        place: String,
+        was: Option<u32>,
+        is: Option<u32>,
+    },
     #[error("the new field `{path}`{place} has no default; add `#[serde(default)]`")]
     NoDefault { path: String, place: String },
 }
@@ -89,6 +107,12 @@ impl SchemaMismatch {
             alias: names.first().to_owned(),
         }
     }
+}
+
+fn describe_mark(mark: Option<u32>) -> String {
+    mark.map_or("no mark".to_owned(), |version| {
+        format!("`Since::<{version}>`")
+    })
 }
 
 /// Converts values between an old schema and a compatible new one. The default is the identity.
@@ -104,6 +128,9 @@ pub(crate) struct Mapping {
     removed: Option<String>,
     #[serde(skip)]
     unproven: Option<String>,
+    /// The version and path of the new field of a message that has the earliest mark.
+    #[serde(skip)]
+    earliest_mark: Option<(u32, String)>,
     /// Maps new table ids to old ones.
     #[serde(skip)]
     tables: BTreeMap<ShapeId, ShapeId>,
@@ -173,7 +200,7 @@ impl Mapping {
         self.added.as_deref()
     }
 
-    /// Names the first variant that only the old schema has.
+    /// Names the first variant or marked field that only the old schema has.
     pub(in crate::service) fn removed(&self) -> Option<&str> {
         self.removed.as_deref()
     }
@@ -181,6 +208,17 @@ impl Mapping {
     /// Names the first new field that isn't known to have a default.
     pub(in crate::service) fn unproven(&self) -> Option<&str> {
         self.unproven.as_deref()
+    }
+
+    /// Fails if a new field of a message claims to be part of the old schema's `version`.
+    pub(in crate::service) fn check_marks_after(&self, version: u32) -> Result<(), SchemaMismatch> {
+        match self.earliest_mark.clone() {
+            Some((mark, path)) if mark <= version => Err(SchemaMismatch::EarlyMark {
+                path,
+                version: mark,
+            }),
+            _ => Ok(()),
+        }
     }
 
     /// Whether the same value may be encoded differently in the two schemas.
@@ -368,7 +406,7 @@ impl<'a> Cursor<'a> {
 }
 
 /// Returns the mapping between two schemas, or describes the first difference that changes a
-/// value's meaning. Either may have extra trailing variants.
+/// value's meaning. Either may have extra trailing variants, and in a message, extra marked fields.
 pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, SchemaMismatch> {
     let is_unit =
         |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
@@ -389,7 +427,9 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
         Shape::Newtype(name, _) => Some(name.as_str()),
         _ => None,
     });
+    let newest_mark = |schema: &Schema| schema.newest_mark().map_or(0, |(version, _)| version);
     let mut walk = Comparison {
+        newest_mark_of_new: newest_mark(new),
         old,
         new,
         rules,
@@ -412,6 +452,8 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
     }
 
     let mut mapping = walk.mapping;
+    // The old side would find more in that version's section than it expects.
+    mapping.check_marks_after(newest_mark(old))?;
     if mapping.added.is_some() {
         propagate_differences(&mut mapping.steps);
     }
@@ -466,6 +508,7 @@ struct Comparison<'a> {
     old: &'a Schema,
     new: &'a Schema,
     rules: Rules,
+    newest_mark_of_new: u32,
     new_newtype_names: BTreeSet<&'a str>,
     /// The pairs found so far, indexed by step. Those beyond `mapping.steps` await comparison.
     pairs: Vec<TypePair<'a>>,
@@ -524,6 +567,14 @@ impl<'a> Comparison<'a> {
 
     /// Queues the pair's nested types, and returns the parts of its step.
     fn compare_pair(&mut self, pair: TypePair<'a>) -> Result<Vec<Part>, SchemaMismatch> {
+        let (was, old) = self.old.split_mark(pair.old);
+        let (is, new) = self.new.split_mark(pair.new);
+        let pair = TypePair { old, new, ..pair };
+        if was != is && self.rules != Rules::State {
+            let place = self.describe_place(pair);
+            return Err(SchemaMismatch::MarkChanged { place, was, is });
+        }
+
         // A newtype may be renamed. But if its old name is still in use, it was replaced with a
         // different newtype, such as another kind of id.
         if let Shape::Newtype(old_name, _) = self.old.shape(pair.old)
@@ -581,7 +632,7 @@ impl<'a> Comparison<'a> {
             .collect())
     }
 
-    fn describe_change(&self, pair: TypePair<'a>) -> SchemaMismatch {
+    fn describe_place(&self, pair: TypePair<'a>) -> String {
         let mut place = String::new();
         if let Some(table) = pair.table {
             let side = if table.is_key { "keys" } else { "rows" };
@@ -593,7 +644,11 @@ impl<'a> Comparison<'a> {
         if let Some(EnclosingPart { type_name, part }) = pair.within {
             place += &format!("in `{type_name}::{part}`, ");
         }
+        place
+    }
 
+    fn describe_change(&self, pair: TypePair<'a>) -> SchemaMismatch {
+        let place = self.describe_place(pair);
         let was = self.old.format_type(pair.old);
         let is = self.new.format_type(pair.new);
         if was != is {
@@ -616,23 +671,24 @@ impl<'a> Comparison<'a> {
         old_fields: &'a [Field],
         new_fields: &'a [Field],
     ) -> Result<Vec<Part>, SchemaMismatch> {
-        let mut new_positions = Vec::new();
-        for Field { names, .. } in old_fields {
+        let mut retained = Vec::new();
+        for field @ Field { names, .. } in old_fields {
             let Some(position) = new_fields
                 .iter()
                 .position(|field| field.names.overlaps(names))
             else {
-                return Err(SchemaMismatch::removed("field", name, names));
+                self.remove_field(name, field)?;
+                continue;
             };
-            if new_positions.last().is_some_and(|last| *last >= position) {
+            if retained.last().is_some_and(|(_, last)| *last >= position) {
                 return Err(SchemaMismatch::FieldMoved {
                     path: format!("{name}::{names}"),
                 });
             }
-            new_positions.push(position);
+            retained.push((field, position));
         }
 
-        let mut retained = old_fields.iter().zip(new_positions).peekable();
+        let mut retained = retained.into_iter().peekable();
         let mut parts = Vec::new();
         for (position, field) in new_fields.iter().enumerate() {
             let step = match retained.next_if(|(_, new_position)| *new_position == position) {
@@ -657,6 +713,17 @@ impl<'a> Comparison<'a> {
         Ok(parts)
     }
 
+    /// Records a field that only the old schema has, as that of a client for a later version may.
+    fn remove_field(&mut self, name: &str, field: &Field) -> Result<(), SchemaMismatch> {
+        let mark = self.old.shape(field.shape).mark();
+        if self.rules == Rules::State || mark.is_none_or(|it| it <= self.newest_mark_of_new) {
+            return Err(SchemaMismatch::removed("field", name, &field.names));
+        }
+        let describe = || format!("the field `{name}::{}`", field.names);
+        self.mapping.removed.get_or_insert_with(describe);
+        Ok(())
+    }
+
     /// Records a new field of the struct `name`, if the rules allow one here.
     fn add_field(&mut self, name: &str, field: &Field) -> Result<(), SchemaMismatch> {
         let names = &field.names;
@@ -667,9 +734,12 @@ impl<'a> Comparison<'a> {
             });
         }
         if self.rules != Rules::State {
-            return Err(SchemaMismatch::NewMessageField {
-                path: format!("{name}::{names}"),
-            });
+            let path = format!("{name}::{names}");
+            let Some(mark) = self.new.shape(field.shape).mark() else {
+                return Err(SchemaMismatch::NewMessageField { path });
+            };
+            let earliest = &mut self.mapping.earliest_mark;
+            *earliest = earliest.take().into_iter().chain([(mark, path)]).min();
         }
         if field.has_default == Some(false) {
             let place = match self.table {

@@ -11,6 +11,7 @@ mod compare;
 mod defaults;
 mod generate;
 mod known;
+mod marks;
 mod read;
 mod search;
 #[cfg(test)]
@@ -30,9 +31,10 @@ pub(crate) use defaults::Defaults;
 pub(crate) use generate::generate;
 pub(crate) use known::Known;
 pub(crate) use read::{decode_older, uses_only_old_variants};
+pub(crate) use search::TablePaths;
 pub use trace::samples_of;
 pub(crate) use trace::{HashedPart, Traced, sample_at};
-pub(crate) use write::{NEW_VARIANT, encode_older, visit_tables};
+pub(crate) use write::{NEW_VARIANT, encode_older, outline, visit_tables};
 
 /// The structure of a serde type, as a graph of [`Shape`]s. Recursive types form cycles.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -223,7 +225,7 @@ impl Schema {
                         let matching = fields.iter().filter(|field| field.shape == inner);
                         locations.extend(matching.map(|field| format!("{name}::{}", field.names)));
                     }
-                    Shape::Newtype(name, _) if !shape.is_table() => locations.push(name.clone()),
+                    Shape::Newtype(name, _) if !shape.is_ours() => locations.push(name.clone()),
                     _ if !queue.contains(&outer) => queue.push(outer),
                     _ => {}
                 }
@@ -254,6 +256,10 @@ impl Schema {
         } else {
             &self.shapes[id]
         }
+    }
+
+    pub(crate) fn children(&self, id: ShapeId) -> impl Iterator<Item = ShapeId> {
+        self.shape(id).children()
     }
 
     /// Returns the variants of shape `id`, or none if it isn't an enum.
@@ -353,6 +359,7 @@ impl Schema {
             table @ Shape::Newtype(_, map) if table.is_table() => {
                 nested(map).replacen("Map", "Table", 1)
             }
+            mark @ Shape::Newtype(_, inner) if mark.mark().is_some() => nested(inner),
             Shape::Newtype(name, _) | Shape::Struct(name, _) | Shape::Enum(name, _) => name.clone(),
         }
     }
@@ -377,7 +384,7 @@ impl fmt::Display for Schema {
         f.write_str(&self.format_type(Self::ROOT))?;
         for shape in &self.shapes {
             match shape {
-                Shape::Newtype(name, inner) if !shape.is_table() => {
+                Shape::Newtype(name, inner) if !shape.is_ours() => {
                     write!(f, "\n  struct {name}({})", self.format_type(*inner))?;
                 }
                 Shape::Struct(name, fields) => {
@@ -398,6 +405,11 @@ impl fmt::Display for Schema {
 impl Shape {
     fn is_table(&self) -> bool {
         matches!(self, Self::Newtype(name, _) if name == crate::service::table::TYPE_NAME)
+    }
+
+    /// Whether this is a newtype that the user hasn't declared.
+    fn is_ours(&self) -> bool {
+        self.is_table() || self.mark().is_some()
     }
 
     fn children_mut(&mut self) -> Vec<&mut ShapeId> {

@@ -5,7 +5,6 @@
 
 use std::marker::PhantomData;
 
-use postcard::de_flavors::Slice;
 use serde::de::value::{Error, StrDeserializer, U32Deserializer};
 use serde::de::{
     Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _,
@@ -14,7 +13,7 @@ use serde::de::{
 
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
-use crate::service::codec::{DecodeError, Malformed};
+use crate::service::codec::{DecodeError, Malformed, Postcard, Trailer, marked_version};
 
 pub(crate) fn decode_older<T: DeserializeOwned>(
     bytes: &[u8],
@@ -28,10 +27,15 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     mapping: &'de Mapping,
     seed: T,
 ) -> Result<T::Value, DecodeError> {
-    let mut input = postcard::Deserializer::from_bytes(bytes);
+    let mut input = Input::new(bytes, Trailer::STORED);
     let cursor = mapping.root_cursor(NewVariants::Kept);
     let value = read(&mut input, cursor, seed).map_err(decode_error)?;
-    match input.finalize().map_err(malformed).map_err(decode_error)? {
+    match input
+        .postcard
+        .finalize()
+        .map_err(malformed)
+        .map_err(decode_error)?
+    {
         [] => Ok(value),
         rest => Err(decode_error(format!("{} bytes are left over", rest.len()))),
     }
@@ -45,12 +49,16 @@ fn decode_error(why: impl ToString) -> DecodeError {
     DecodeError(why.to_string())
 }
 
-/// Whether `bytes` start with a `T` that uses no new variants.
+/// Whether `bytes` start with a `T` that uses no new variants, also in its `trailer`.
 ///
 /// This checks the bytes rather than the decoded value, because a duplicate map key could hide a
 /// new variant in the value it overwrites.
-pub(crate) fn uses_only_old_variants<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
-    let input = &mut postcard::Deserializer::from_bytes(bytes);
+pub(crate) fn uses_only_old_variants<'de, T: DeserializeOwned>(
+    bytes: &'de [u8],
+    trailer: Trailer<'de>,
+    mapping: &'de Mapping,
+) -> bool {
+    let input = &mut Input::new(bytes, trailer);
     read(
         input,
         mapping.root_cursor(NewVariants::Refused),
@@ -64,24 +72,39 @@ pub(super) fn try_decode_older<T: DeserializeOwned>(
     bytes: &[u8],
     mapping: &Mapping,
 ) -> Result<T, usize> {
-    let mut input = postcard::Deserializer::from_bytes(bytes);
+    let mut input = Input::new(bytes, Trailer::STORED);
     let value = read(
         &mut input,
         mapping.root_cursor(NewVariants::Kept),
         PhantomData,
     );
-    value.map_err(|_| bytes.len() - input.finalize().map_or(0, <[u8]>::len))
+    value.map_err(|_| bytes.len() - input.postcard.finalize().map_or(0, <[u8]>::len))
 }
 
-type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
+struct Input<'de> {
+    postcard: Postcard<'de>,
+    trailer: Trailer<'de>,
+    /// Whether the last error only says that a marked field has no section.
+    is_absent: bool,
+}
+
+impl<'de> Input<'de> {
+    fn new(bytes: &'de [u8], trailer: Trailer<'de>) -> Self {
+        Self {
+            postcard: Postcard::from_bytes(bytes),
+            trailer,
+            is_absent: false,
+        }
+    }
+}
 
 fn read<'de, T: DeserializeSeed<'de>>(
     input: &mut Input<'de>,
     cursor: Cursor<'de>,
     seed: T,
 ) -> Result<T::Value, Error> {
-    if cursor.is_identity() {
-        seed.deserialize(input).map_err(malformed)
+    if cursor.is_identity() && input.trailer.is_stored() {
+        seed.deserialize(&mut input.postcard).map_err(malformed)
     } else {
         seed.deserialize(Reader { input, cursor })
     }
@@ -94,7 +117,7 @@ struct Reader<'a, 'de> {
 
 impl<'a, 'de> Reader<'a, 'de> {
     fn read_prefix<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
-        T::deserialize(&mut *self.input).map_err(malformed)
+        T::deserialize(&mut self.input.postcard).map_err(malformed)
     }
 
     fn into_elements(self, remaining: usize, kind: Kind) -> Elements<'a, 'de> {
@@ -111,7 +134,7 @@ impl<'a, 'de> Reader<'a, 'de> {
 macro_rules! forward {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.input.$method(visitor).map_err(malformed)
+            self.input.postcard.$method(visitor).map_err(malformed)
         })*
     };
 }
@@ -141,10 +164,21 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_newtype_struct(self)
+        let Some(version) = marked_version(name) else {
+            return visitor.visit_newtype_struct(self);
+        };
+
+        let Self { input, cursor } = self;
+        let Some(entered) = input.trailer.enter(version, &mut input.postcard) else {
+            input.is_absent = true;
+            return Err(malformed(Malformed::Absent));
+        };
+        let value = visitor.visit_newtype_struct(Reader { input, cursor });
+        input.trailer.leave(entered, &mut input.postcard);
+        value
     }
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
@@ -235,7 +269,8 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let needs_defaults = self.cursor.needs_defaults();
+        // The new fields of a message are marked, and so turn out to be absent by themselves.
+        let needs_defaults = self.cursor.needs_defaults() && self.input.trailer.is_stored();
         let parts = self.into_elements(fields.len(), Kind::Fields);
         if needs_defaults {
             visitor.visit_map(parts)
@@ -267,9 +302,7 @@ impl<'de> Elements<'_, 'de> {
         seed: T,
     ) -> Result<T::Value, Error> {
         match self.cursor.recorded_default(position) {
-            Some((bytes, cursor)) => {
-                read(&mut postcard::Deserializer::from_bytes(bytes), cursor, seed)
-            }
+            Some((bytes, cursor)) => read(&mut Input::new(bytes, Trailer::STORED), cursor, seed),
             None => read(self.input, self.cursor.part_or_identity(position), seed),
         }
     }
@@ -291,7 +324,10 @@ impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
         if self.kind == Kind::Fields {
             self.next += 1;
         }
-        self.read_element(position, seed).map(Some)
+        match self.read_element(position, seed) {
+            Err(_) if std::mem::take(&mut self.input.is_absent) => Ok(None),
+            result => result.map(Some),
+        }
     }
 }
 

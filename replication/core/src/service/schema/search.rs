@@ -6,14 +6,14 @@
 use super::{Schema, Shape, ShapeId};
 
 /// The shapes of a schema that lead to a table.
-pub(super) struct TablePaths<'a> {
+pub(crate) struct TablePaths<'a> {
     schema: &'a Schema,
     /// Indexed by [`ShapeId`].
     may_have_table: Vec<bool>,
 }
 
 impl<'a> TablePaths<'a> {
-    pub(super) fn new(schema: &'a Schema) -> Self {
+    pub(crate) fn new(schema: &'a Schema) -> Self {
         let mut may_have_table = Vec::from_iter(schema.shapes.iter().map(may_be_table));
 
         // Most shapes precede their children, so going backwards takes few passes.
@@ -65,13 +65,13 @@ pub(super) trait Filter: Copy {
         })
     }
 
+    /// Keys are kept, because they tell the tables in a map apart.
     fn key_and_value(self) -> [Self; 2] {
-        [0, 1].map(|position: usize| {
-            self.descend(|shape| match shape {
-                Shape::Map(key, value) => Some([*key, *value][position]),
-                _ => None,
-            })
-        })
+        let value = self.descend(|shape| match shape {
+            Shape::Map(_, value) => Some(*value),
+            _ => None,
+        });
+        [self.descend(|_| None), value]
     }
 
     /// Descends into one of the `len` fields of a struct or tuple.

@@ -6,7 +6,7 @@ use serde::ser::{self, Serialize, Serializer};
 
 use super::compare::Cursor;
 use super::search::{Filter, TablePaths, Unfiltered};
-use super::{Mapping, NewVariants, Schema};
+use super::{Mapping, NewVariants, Schema, ShapeId};
 use crate::service::{EncodeError, Encoding};
 
 /// Starts the error for a variant that the older layout doesn't have.
@@ -34,11 +34,21 @@ pub(crate) fn visit_tables<T: Serialize>(
     mapping: &Mapping,
 ) -> Result<(), postcard::SerializerError<Infallible, Infallible>> {
     let paths = TablePaths::new(schema);
+    postcard::serialized_size(&outline(value, &paths, Schema::ROOT, mapping)).map(drop)
+}
+
+/// Returns a stand-in for `value`, of type `id`, in which each part without a table is `()`.
+pub(crate) fn outline<'a, T: Serialize>(
+    value: &'a T,
+    paths: &'a TablePaths<'a>,
+    id: ShapeId,
+    mapping: &'a Mapping,
+) -> impl Serialize {
     let place = Place {
         cursor: mapping.root_cursor(NewVariants::Kept),
-        filter: paths.search(Schema::ROOT),
+        filter: paths.search(id),
     };
-    postcard::serialized_size(&InOlderLayout { value, place }).map(drop)
+    InOlderLayout { value, place }
 }
 
 #[derive(Clone, Copy)]

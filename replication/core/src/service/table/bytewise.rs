@@ -12,6 +12,7 @@ use super::layers::{Discarded, Layers};
 use super::page::{ReadAhead, Row, Rows};
 use super::scope::{self, Deserialized};
 use super::{Meter, Scan, undo};
+use crate::service::data::ShownBytes;
 use crate::service::read_view::{is_taking_view, record_refusal};
 use crate::small_bytes::SmallBytes;
 
@@ -371,6 +372,9 @@ impl fmt::Debug for ByteTable {
 
 impl Serialize for ByteTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if scope::offer(|| ShownBytes(self.clone_handle())) {
+            return scope::serialize_lent(serializer);
+        }
         let pairs = || {
             self.iter()
                 .map(|(key, value)| (key.to_vec(), value.to_vec()))

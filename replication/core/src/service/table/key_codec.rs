@@ -68,7 +68,7 @@ fn append_text(buffer: &mut Vec<u8>, mut text: &[u8]) {
     }
 }
 
-pub(super) fn decode_key<K: Message>(bytes: &[u8]) -> K {
+pub(in crate::service) fn decode_key<K: Message>(bytes: &[u8]) -> K {
     try_decode(bytes).unwrap_or_else(|error| panic!("a key of a table cannot be decoded: {error}"))
 }
 

@@ -429,6 +429,19 @@ impl Layouts {
         })
     }
 
+    /// Returns what is needed to read the rows, without copying them.
+    pub(super) fn handle(&self) -> Self {
+        let handle = |layout: &EarlierLayout| EarlierLayout {
+            rows: layout.rows.clone_handle(),
+            mapping: Arc::clone(&layout.mapping),
+        };
+        Self {
+            active: self.active.clone(),
+            earlier: self.earlier.iter().map(handle).collect(),
+            ..Self::default()
+        }
+    }
+
     /// Encodes a row in the active layout, marking it as premature if the active version couldn't
     /// decode it or its key.
     pub(super) fn encode_row<K: serde::Serialize + ?Sized, V: Message>(

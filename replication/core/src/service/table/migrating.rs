@@ -2,13 +2,15 @@ use std::fmt;
 use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct as _;
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::key_codec::{decode_key, encode_key};
 use super::layout::decode_row;
 use super::typed::range_selector;
-use super::{ByteTable, Pairs, Range, StartsWith, Table};
+use super::{ByteTable, Pairs, Range, StartsWith, Table, scope};
 use crate::mixing::mix;
+use crate::service::data::ShownMigration;
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 
 const STEP_ROWS_MAX: usize = 128;
@@ -25,7 +27,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 ///
 /// You don't need this just to add a field with a default. For an example, see
 /// `docs/guide/migrations.md` in the source repository.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 #[serde(bound = "K: Message + Ord, Old: Message, New: Message")]
 pub struct MigratingTable<K, Old, New> {
     /// Rows not converted yet. Disjoint from `new`.
@@ -154,7 +156,10 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         self.select(|rows| rows.with_prefix(&prefix))
     }
 
-    fn select<'a>(&'a self, select: impl Fn(&'a ByteTable) -> Pairs<'a>) -> Range<'a, K, New> {
+    pub(in crate::service) fn select<'a>(
+        &'a self,
+        select: impl Fn(&'a ByteTable) -> Pairs<'a>,
+    ) -> Range<'a, K, New> {
         let old = self.old.sources(&select, |bytes, mapping| {
             decode_row::<Old>(bytes, mapping).into()
         });
@@ -194,6 +199,27 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     pub fn prefetch<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) {
         self.old.prefetch(key);
         self.new.prefetch(key);
+    }
+}
+
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> Serialize
+    for MigratingTable<K, Old, New>
+{
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let handle = || Self {
+            old: self.old.handle(),
+            new: self.new.handle(),
+            last: None,
+        };
+        if scope::offer(|| ShownMigration(handle())) {
+            return scope::serialize_lent(serializer);
+        }
+
+        let mut fields = serializer.serialize_struct("MigratingTable", 3)?;
+        fields.serialize_field("old", &self.old)?;
+        fields.serialize_field("new", &self.new)?;
+        fields.serialize_field("last", &self.last)?;
+        fields.end()
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) use layout::{ActiveLayouts, LayoutsGuard, TableType};
 pub(crate) use meter::Meter;
 pub use migrating::MigratingTable;
 pub use range::{Range, StartsWith};
-pub use scope::{Summary, copy_state};
+pub use scope::{Summary, copy_state, serialize_lent};
 pub use typed::Table;
 pub(crate) use undo::{RowChanges, UndoLog};
 

@@ -130,7 +130,7 @@ impl<'a, K: Message, V> Range<'a, K, V> {
 
     /// Returns the next row's encoded key, encoded length and decoded value.
     #[inline]
-    pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(&[u8], usize, V)> {
+    pub(in crate::service) fn next_from(&mut self, is_reversed: bool) -> Option<(&[u8], usize, V)> {
         let source = if self.others.is_empty() {
             &mut self.first
         } else {

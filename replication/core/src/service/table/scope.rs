@@ -2,8 +2,8 @@
 //!
 //! We find the tables by serializing the state. During [`collect`], each table adds itself to a
 //! list, and serializes as its index in that list. During [`provide`], deserializing an index takes
-//! the table from such a list. At any other time, a table serializes as a plain map. The list is
-//! thread-local because serde can't pass arguments down.
+//! the table from such a list. During [`lend`], each table adds a handle that shows its rows. At any
+//! other time, a table serializes as a plain map. The list is thread-local because serde can't pass arguments down.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{ByteTable, TYPE_NAME, TableType};
 use crate::mixing::mix;
 use crate::service::Machine;
+use crate::service::data::Rows;
 
 #[derive(Default)]
 enum Scope {
@@ -23,6 +24,7 @@ enum Scope {
     Collecting(Vec<ByteTable>),
     Providing(Vec<Option<ByteTable>>),
     Inspecting(Summary),
+    Lending(Vec<Box<dyn Rows>>),
 }
 
 /// Summarizes all tables in a service's state, identically in every binary.
@@ -67,6 +69,32 @@ pub(crate) fn inspect<T, E>(serialize: impl FnOnce() -> Result<T, E>) -> Option<
     Some(summary)
 }
 
+/// Returns the tables that `serialize` has passed, in order.
+pub(crate) fn lend<R>(serialize: impl FnOnce() -> R) -> (R, Vec<Box<dyn Rows>>) {
+    let _guard = ScopeGuard(SCOPE.replace(Scope::Lending(Vec::new())));
+    let result = serialize();
+    let Scope::Lending(tables) = SCOPE.take() else {
+        unreachable!("an inner scope restores this one")
+    };
+    (result, tables)
+}
+
+/// During [`lend`], adds a table and returns `true`. It must then be [`serialize_lent`].
+pub(super) fn offer<R: Rows + 'static>(rows: impl FnOnce() -> R) -> bool {
+    SCOPE.with_borrow_mut(|scope| {
+        let Scope::Lending(tables) = scope else {
+            return false;
+        };
+        tables.push(Box::new(rows()));
+        true
+    })
+}
+
+/// Serializes a table that has just been lent, so that the serializer can note its place.
+pub fn serialize_lent<S: Serializer>(serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_unit_struct(TYPE_NAME)
+}
+
 /// Copies a [`Service`](crate::Service)'s state from one machine to another, as a snapshot would.
 /// Table rows are carried over without being re-encoded.
 pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String> {
@@ -93,7 +121,7 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R
 pub(crate) fn tables_to_provide() -> Option<Vec<ByteTable>> {
     SCOPE.with_borrow(|scope| match scope {
         Scope::Collecting(tables) => Some(tables.iter().map(ByteTable::share).collect()),
-        Scope::Inspecting(_) => None,
+        Scope::Inspecting(_) | Scope::Lending(_) => None,
         Scope::None | Scope::Providing(_) => Some(Vec::new()),
     })
 }
@@ -153,7 +181,7 @@ pub(super) fn register(
             }
             Some(0)
         }
-        Scope::None | Scope::Providing(_) => None,
+        Scope::None | Scope::Providing(_) | Scope::Lending(_) => None,
     })
 }
 

@@ -12,6 +12,7 @@ use super::scope::{self, Deserialized};
 use super::{ByteTable, Pairs, Range, StartsWith};
 use crate::service::audit::{self, Mistake};
 use crate::service::codec::panic_unencodable;
+use crate::service::data::ShownTable;
 use crate::service::schema::Mapping;
 use crate::service::{Message, decode, encode, encode_row, type_name};
 
@@ -190,7 +191,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         self.select(|rows| rows.with_prefix(&prefix))
     }
 
-    pub(super) fn select<'a>(
+    pub(in crate::service) fn select<'a>(
         &'a self,
         select: impl Fn(&'a ByteTable) -> Pairs<'a>,
     ) -> Range<'a, K, V> {
@@ -260,6 +261,20 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
             None => None,
         };
         Some(Self::from_parts(self.pairs.read_view()?, layouts))
+    }
+
+    /// Lets the `data` command show this table, with each row passed through `show`. If that is
+    /// why the state is being serialized, this returns `true`, and the caller must go on with
+    /// `serialize_lent`.
+    #[doc(hidden)]
+    pub fn lend<W: Serialize + 'static>(&self, show: fn(V) -> W) -> bool {
+        scope::offer(|| ShownTable(self.handle(), show))
+    }
+
+    /// Unlike a copy, a second handle doesn't make the table start a new layer.
+    pub(super) fn handle(&self) -> Self {
+        let layouts = self.layouts.as_ref().map(|it| Box::new(it.handle()));
+        Self::from_parts(self.pairs.clone_handle(), layouts)
     }
 
     #[inline]
@@ -370,6 +385,9 @@ impl<'a, K: Message + Ord, V: Message> IntoIterator for &'a Table<K, V> {
 
 impl<K: Message + Ord, V: Message> Serialize for Table<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.lend(|row| row) {
+            return scope::serialize_lent(serializer);
+        }
         let number = match &self.layouts {
             Some(layouts) => layouts.register(&self.pairs),
             None => scope::register(&self.pairs, &[], None),

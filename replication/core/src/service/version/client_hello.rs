@@ -24,23 +24,34 @@ pub struct ClientHello {
 pub enum Fit {
     /// The active version knows every request, reply and event that the client does.
     Covered,
-    /// The client knows extra trailing enum variants, but all other values mean the same to both.
+    /// The client knows extra variants or marked fields, but all other values mean the same to both.
     Ahead,
     /// The same bytes may mean something else to the service. Holds the first difference.
     Foreign(String),
 }
 
 impl ClientHello {
-    pub(super) fn new(messages: Option<[Schema; 3]>) -> Self {
+    /// The flag says that the client [reads trailers](Self::reads_trailers).
+    pub(super) fn new(messages: Option<&[Schema; 3]>) -> Self {
+        let flag = |[requests, replies, events]: [Schema; 3]| [requests.flagged(), replies, events];
         Self {
             name: None,
-            messages,
+            messages: messages.cloned().map(flag),
+        }
+    }
+
+    /// Returns the hello of a client that was built with release 0.1 and the types of `descriptor`.
+    #[doc(hidden)]
+    pub fn of_release_0_1(descriptor: &Descriptor) -> Self {
+        Self {
+            name: Some(descriptor.name().to_owned()),
+            messages: descriptor.schemas().map(|it| it.messages().clone()),
         }
     }
 
     /// Describes the message types of `S`, or names one that can't be encoded.
     pub fn of<S: Service>() -> Result<Self, String> {
-        Ok(Self::new(Some(Schemas::of::<S>()?.messages().clone())))
+        Ok(Self::new(Some(Schemas::of::<S>()?.messages())))
     }
 
     /// Sets the name of the expected service.
@@ -56,6 +67,28 @@ impl ClientHello {
     /// the version.
     pub fn is_typed(&self) -> bool {
         self.messages.is_some()
+    }
+
+    /// Whether the client skips marked fields that it doesn't know. Those of release 0.1 don't.
+    pub(crate) fn reads_trailers(&self) -> bool {
+        let messages = self.messages.as_ref();
+        messages.is_some_and(|[requests, ..]| requests.is_flagged())
+    }
+
+    /// Like [`fit`](Self::fit), for the verdict on a session, which all nodes must agree on.
+    #[doc(hidden)]
+    pub fn fit_of_session(&self, active: &Descriptor) -> Fit {
+        if !active.may_run_on_release_0_1() {
+            return self.fit(active);
+        }
+        let unmarked = Self {
+            name: self.name.clone(),
+            messages: self
+                .messages
+                .clone()
+                .map(|it| it.map(Schema::without_marks)),
+        };
+        unmarked.fit(active)
     }
 
     /// Checks the client against the `active` version.
@@ -99,6 +132,15 @@ impl ClientHello {
                 }
             }
         }
+
+        if !self.reads_trailers()
+            && let Some(field) = active.field_in_trailer()
+        {
+            return foreign(format!(
+                "a client built with HovercRaft 0.1 cannot skip the new field `{field}`. Build it \
+                 with a later release"
+            ));
+        }
         fit
     }
 
@@ -110,16 +152,15 @@ impl ClientHello {
     /// Returns whether `fingerprint` is that of a client with exactly the message types of
     /// `descriptor`, with or without its name.
     pub fn is_of(fingerprint: u64, descriptor: &Descriptor) -> bool {
-        let named = descriptor.client_hello();
-        if named.fingerprint() == fingerprint {
-            return true;
-        }
+        Self::of_release_0_1(descriptor).has_fingerprint(fingerprint)
+            || (!descriptor.may_run_on_release_0_1()
+                && descriptor.client_hello().has_fingerprint(fingerprint))
+    }
 
-        let unnamed = Self {
-            name: None,
-            ..named
-        };
-        unnamed.fingerprint() == fingerprint
+    /// Returns whether `fingerprint` is that of this hello, with or without its name.
+    pub(crate) fn has_fingerprint(self, fingerprint: u64) -> bool {
+        self.fingerprint() == fingerprint
+            || Self { name: None, ..self }.fingerprint() == fingerprint
     }
 
     /// Encodes this with postcard. The default value encodes to no bytes.

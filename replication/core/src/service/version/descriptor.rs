@@ -1,6 +1,7 @@
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::slice::SliceIndex;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -197,6 +198,33 @@ impl Descriptor {
         ))
     }
 
+    /// Returns the version and name of the latest marked field in the given [`MESSAGE_KINDS`].
+    pub(super) fn newest_marked_field(
+        &self,
+        kinds: impl SliceIndex<[Schema], Output = [Schema]>,
+    ) -> Option<(u32, String)> {
+        let newest = |schema: &Schema| {
+            let (version, id) = schema.newest_mark()?;
+            Some((version, schema.describe_location(id)))
+        };
+        self.schemas()?.messages[..][kinds]
+            .iter()
+            .filter_map(newest)
+            .max()
+    }
+
+    /// Names a marked field in the replies or events, which clients of release 0.1 can't decode.
+    #[doc(hidden)]
+    pub fn field_in_trailer(&self) -> Option<String> {
+        self.newest_marked_field(1..).map(|(_, field)| field)
+    }
+
+    /// Whether a node of release 0.1 may execute the log while this is active. Sessions must then
+    /// get the same verdicts as from such a node, which knows nothing of marks.
+    pub(crate) fn may_run_on_release_0_1(&self) -> bool {
+        self.format == Format::FIRST && self.newest_marked_field(..).is_none()
+    }
+
     #[doc(hidden)]
     pub fn fingerprint(&self) -> u64 {
         mix_bytes(&self.emit())
@@ -204,11 +232,7 @@ impl Descriptor {
 
     #[doc(hidden)]
     pub fn client_hello(&self) -> ClientHello {
-        let messages = self
-            .schemas
-            .as_ref()
-            .map(|schemas| schemas.messages.clone());
-        ClientHello::new(messages).named(&self.name)
+        ClientHello::new(self.schemas().map(Schemas::messages)).named(&self.name)
     }
 
     /// Encodes this with postcard. Equal descriptors produce equal bytes.

@@ -5,6 +5,8 @@
 
 mod client_hello;
 mod descriptor;
+#[cfg(test)]
+mod field_tests;
 mod hash_maps;
 mod migration;
 mod older;

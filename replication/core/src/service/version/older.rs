@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use super::{Descriptor, Schemas};
+use crate::service::codec::{Trailer, trailer_of};
 use crate::service::schema::{Mapping, Rules, compare, uses_only_old_variants};
 use crate::service::{Service, decode_request, table};
 
@@ -9,6 +10,7 @@ use crate::service::{Service, decode_request, table};
 pub(in crate::service) struct OlderVersion {
     pub(in crate::service) number: u32,
     requests: Mapping,
+    has_marked_requests: bool,
     pub(in crate::service) state: Mapping,
     pub(in crate::service) tables: Arc<table::ActiveLayouts>,
 }
@@ -36,6 +38,7 @@ impl OlderVersion {
             number: version.version(),
             tables: Arc::new(layouts),
             requests,
+            has_marked_requests: new.request().newest_mark().is_some(),
             state,
         }
     }
@@ -47,7 +50,18 @@ impl OlderVersion {
 
         // Decode first, because `uses_only_old_variants` doesn't limit nesting.
         let is_known = decode_request::<S::Request>(request).is_some()
-            && uses_only_old_variants::<S::Request>(request, &self.requests);
+            && self.trailer_of::<S>(request).is_some_and(|trailer| {
+                !guard!("request-with-newer-field", trailer.newest() > self.number)
+                    && uses_only_old_variants::<S::Request>(request, trailer, &self.requests)
+            });
         is_known || mutated!(UnknownRequestExecuted)
+    }
+
+    fn trailer_of<'a, S: Service>(&self, request: &'a [u8]) -> Option<Trailer<'a>> {
+        // Without marks, a request is read like a stored value, which is faster.
+        if !self.has_marked_requests {
+            return Some(Trailer::STORED);
+        }
+        trailer_of::<S::Request>(request)
     }
 }

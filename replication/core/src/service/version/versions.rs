@@ -165,6 +165,15 @@ impl Versions {
             own = own.with_format(Format::FIRST);
         }
 
+        if let Some((mark, field)) = own.newest_marked_field(..)
+            && mark > version
+        {
+            return Err(format!(
+                "the field `{field}` is marked with `Since::<{mark}>`, but the service has version \
+                 {version}; raise its `VERSION`"
+            ));
+        }
+
         let len = own.with_format(Format::FIRST).emit().len();
         if len > DESCRIPTOR_LEN_MAX {
             return Err(format!(
@@ -350,6 +359,9 @@ impl Versions {
                 compare(old, new, rules).map_err(|mismatch| incompatible(mismatch.to_string()))?;
             if let Some(removed) = mapping.removed() {
                 return Err(incompatible(format!("{removed} is gone; keep it")));
+            }
+            if !is_same_version && let Err(mismatch) = mapping.check_marks_after(version) {
+                return Err(incompatible(mismatch.to_string()));
             }
             if first_addition.is_none()
                 && let Some(added) = mapping.added()

@@ -18,6 +18,7 @@
 //! | `shop`, `shop-2`, `shop-3` | 1 to 3 | a feed of orders |
 //! | `till` | 2 | uses `#[hovercraft::service]` |
 //! | `values` | 1 | stores values of many shapes |
+//! | `desk` | 1 | offers with alarms, and no reads |
 //! | `bank` | 1 | a parallel service with accounts |
 //! | `alarms` | 1 | slow timers that are due together |
 //! | `hangs`, `-parallel`, `-embedded` | 1 | calls that hang or overflow the stack |
@@ -25,6 +26,7 @@
 
 mod alarms;
 mod bank;
+mod desk;
 mod first;
 mod hangs;
 mod host;
@@ -370,6 +372,7 @@ fn main() -> ExitCode {
         "till" => run::<till::Till>(),
         "values" => run::<values::Values>(),
         "alarms" => run::<alarms::Alarms>(),
+        "desk" => run::<desk::Desk>(),
         "bank" => run::<hovercraft::service::Parallel<bank::Accounts>>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
         "rows-2" => run::<rows::Rows<rows::Second>>(),

@@ -118,10 +118,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         lines.push("the migration was not tested; use --backup PATH to test it".to_owned());
     }
 
-    let warning = build.default_warning(&active);
-    if let Some(warning) = &warning {
-        lines.push(format!("warning: {warning}"));
-    }
+    let warnings = [
+        build.default_warning(&active),
+        release_0_1_warning(&active, &build),
+    ];
+    let warnings = Vec::from_iter(warnings.into_iter().flatten());
+    lines.extend(warnings.iter().map(|warning| format!("warning: {warning}")));
+    let warning = (!warnings.is_empty()).then(|| warnings.join(". "));
 
     let json = json!({
         "compatible": true,
@@ -160,6 +163,18 @@ fn load_config_and_backup(
     let store = FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new)?;
     let state = StoredState::of_backup(store).map_err(Failure::new)?;
     Ok((config, state))
+}
+
+fn release_0_1_warning(old: &Descriptor, new: &Descriptor) -> Option<String> {
+    let field = new
+        .field_in_trailer()
+        .filter(|_| old.field_in_trailer().is_none())?;
+    Some(format!(
+        "clients and front ends that were built with HovercRaft 0.1 will be refused after the \
+         upgrade, because they cannot skip the new field `{field}`. Build them with a later \
+         release first; they may keep version {} of the service",
+        old.version()
+    ))
 }
 
 struct ClientCompatibility {

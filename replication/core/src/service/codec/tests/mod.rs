@@ -1,6 +1,7 @@
 //! The encoder and decoder, compared with postcard itself.
 
 mod guard;
+mod since;
 
 use std::collections::{BTreeMap, VecDeque};
 

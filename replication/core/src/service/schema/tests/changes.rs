@@ -219,7 +219,13 @@ fn a_new_variant_counts_even_if_a_repeated_key_replaces_it() {
     version!(new { pub(super) enum Level { Low, High } });
     let mapping =
         change::<BTreeMap<u8, old::Level>, BTreeMap<u8, new::Level>>(Rules::Message).unwrap();
-    let is_old = |bytes: &[u8]| uses_only_old_variants::<BTreeMap<u8, new::Level>>(bytes, &mapping);
+    let is_old = |bytes: &[u8]| {
+        uses_only_old_variants::<BTreeMap<u8, new::Level>>(
+            bytes,
+            crate::service::codec::Trailer::EMPTY,
+            &mapping,
+        )
+    };
     assert!(is_old(&[2, 7, 0, 7, 0]) && !is_old(&[2, 7, 1, 7, 0]));
 }
 

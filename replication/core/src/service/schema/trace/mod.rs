@@ -66,6 +66,7 @@ pub(super) fn trace_binary<T: Message>(check_tables: bool) -> Result<Traced, Str
         }
 
         let (schema, tables) = tracer.build_schema();
+        schema.check_marks()?;
         let mut flaw = None;
         for (id, table) in tables.iter().filter(|_| check_tables) {
             let explain = |why| format!("the table `{}` {why}", schema.describe_location(*id));

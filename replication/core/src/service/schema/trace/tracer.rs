@@ -5,8 +5,9 @@ use super::HashedPart;
 use super::refused::Refused;
 use super::samples::{Sample, Style, VARIATIONS_MAX};
 use super::type_names::{hashed_collection, mentions_cell};
+use crate::service::codec::marked_version;
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
-use crate::service::table::TableType;
+use crate::service::table::{TYPE_NAME, TableType};
 
 /// Stops types that have no finite value.
 const DEPTH_MAX: u32 = 200;
@@ -191,7 +192,7 @@ impl Tracer {
             is_visited[id] = true;
 
             match self.compounds[id].layout {
-                Layout::Newtype(crate::service::table::TYPE_NAME) => continue,
+                Layout::Newtype(TYPE_NAME) => continue,
                 Layout::Newtype(_) => {
                     let route = self.route_to(self.compounds[id].found_in);
                     self.run_passes(&route, Goal::Unwrap, run_pass);
@@ -596,7 +597,7 @@ impl Tracer {
             self.compounds[id].layout,
             self.grouped_names(id).get(position),
         ) {
-            (Layout::Newtype(name), _) if name != crate::service::table::TYPE_NAME => {
+            (Layout::Newtype(name), _) if name != TYPE_NAME && marked_version(name).is_none() => {
                 Some(name.to_owned())
             }
             (_, Some(names)) => Some(format!("{}::{}", self.compound_name(id), names.join("|"))),
