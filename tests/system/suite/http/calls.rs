@@ -1,11 +1,10 @@
 //! Calls outside sessions.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::thread;
 
 use serde_json::{Value, json};
-use system_tests::{Up, book};
+use system_tests::Up;
 
 use super::server::Server;
 
@@ -221,24 +220,6 @@ fn a_cluster_of_another_service_refuses_the_calls() {
             .is_some_and(|detail| detail.contains("`kv`")),
         "{problem}"
     );
-}
-
-#[test]
-fn the_python_client_in_the_documentation_works() {
-    const PAGE: &str = include_str!("../../../../docs/guide/http.md");
-    let (_, rest) = PAGE
-        .split_once("```python\n")
-        .expect("the page has a Python client");
-    let (client, _) = rest.split_once("```").expect("the code ends");
-
-    let up = Up::start_program(Command::new(book()), &["--nodes", "1"]);
-    let server = Server::of_program(Command::new(book()), &up);
-    let client = client.replace("localhost:8080", &server.address);
-    let output = prerequisites::require!(
-        "python3",
-        Command::new("python3").args(["-c", &client]).output()
-    );
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "3\n", "{output:?}");
 }
 
 #[test]

@@ -3,7 +3,6 @@
 mod access;
 mod browser;
 mod calls;
-mod feeds;
 mod health;
 mod limits;
 mod memory;

@@ -1,4 +1,4 @@
-//! A service with methods, for `call`, `http` and the Python code in docs/guide/http.md.
+//! A service with methods, for `call` and `http`.
 
 use std::collections::BTreeMap;
 
