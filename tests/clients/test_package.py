@@ -1,5 +1,7 @@
 """Tests the installed Python package against real nodes. `run` prepares the working directory."""
 
+import json
+import os
 import signal
 import subprocess
 import sys
@@ -101,10 +103,15 @@ class Calls(Case):
     def test_no_write_is_lost_or_doubled_when_servers_are_killed(self) -> None:
         urls = [self.server("book") for _ in range(4)]
         client = self.client(*urls)
+        [node] = json.loads(Path("book.cluster").read_text())["nodes"]
 
         def write(number: int) -> int:
             if number in (100, 200, 300):
+                # Python is too slow to have writes in flight, unless the node holds them up.
+                os.kill(node["pid"], signal.SIGSTOP)
+                time.sleep(0.2)
                 self.kill(urls[number // 100 - 1])
+                os.kill(node["pid"], signal.SIGCONT)
             return client.call(add, self.one_more)
 
         with ThreadPoolExecutor(8) as pool:
@@ -200,7 +207,8 @@ class Calls(Case):
         self.assertEqual(
             client.call(call_counter, counter.RequestAdd(2**60 + 1)) - before, 2**60 + 1
         )
-        error = self.failure(client.call, call_counter, counter.RequestAdd(2.0**60))  # type: ignore[arg-type]
+        rounded: Any = 2.0**60
+        error = self.failure(client.call, call_counter, counter.RequestAdd(rounded))
         self.assertEqual((error.executed, error.status), ("no", 400))
 
 
