@@ -15,6 +15,7 @@ use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
 
 use crate::output::{Failure, tell};
+use crate::partitioned_kv;
 use crate::progress::ProgressBar;
 
 /// How an offline command verifies the files it reads.
@@ -200,8 +201,19 @@ pub(crate) fn verify(source: KeySource, path: &Path) -> Result<Trust, Failure> {
     }
 }
 
-/// Opens a backup with a reader that shows a progress bar and fails once `stop` is set.
+/// Opens a backup with a reader that shows a progress bar and fails once `stop` is set. Converts it
+/// first if this build couldn't load it otherwise.
 pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, OfflineError> {
+    // The converted file stays readable after it's deleted here.
+    let converted = partitioned_kv::convert(open_as_written(backup, stop)?)?;
+    open_as_written(converted.as_ref().map_or(backup, |it| &it.backup), stop)
+}
+
+/// Like [`open`], for the base of an archive, whose entries and hashes refer to the original state.
+pub(crate) fn open_as_written(
+    backup: &Backup,
+    stop: &Arc<AtomicBool>,
+) -> Result<Opened, OfflineError> {
     let opened = backup.read(&files())?;
 
     let bar = ProgressBar::new("loading", opened.info.len);

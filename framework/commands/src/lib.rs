@@ -14,6 +14,7 @@
 mod backups;
 mod basic;
 mod command_line;
+mod partitioned_kv;
 
 // The definition of an application.
 pub mod any_app;

@@ -3,24 +3,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::os::unix::fs::symlink;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
 use bytes::Bytes;
-use hovercraft::command::{from_hex, to_hex};
+use hovercraft::command::from_hex;
 use hovercraft_config::keys::{KeySource, Keys};
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::admin::{AdminMessage, AdminReply};
 use hovercraft_core::message::Message;
 use hovercraft_multicast::message::{MessageError, VERSION};
+use hovercraft_runtime::storage::backups::Backup;
+use hovercraft_runtime::storage::files;
 use r2p2::Address;
 use r2p2::wire::{Header, Packet};
 use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use serde_json::Value;
-use system_tests::nodes::Nodes;
-use system_tests::{Finished, Scratch, Up, finish, program, root, run, unicast_config};
+use system_tests::{Scratch, Up, finish, root, run, unicast_config, until};
 
 /// Set this variable to regenerate the datagram descriptions. Their bytes are never rewritten.
 const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
@@ -144,32 +145,73 @@ pub(crate) fn restore_earlier_backup(file: &str, app: &str) -> (Scratch, String)
     (scratch, config)
 }
 
-/// Checks that a command refused a `kv` with partitions, and pointed to the way out.
-#[track_caller]
-fn assert_refuses_partitions(command: &Finished, code: i32) {
-    for expected in [
-        "`kv` with 8 partitions",
-        "docs/operations/backups.md#moving-data-with-a-client",
-    ] {
-        assert!(command.bad(code).contains(expected), "{command:?}");
-    }
+#[test]
+fn the_backups_of_earlier_builds_of_kv_with_partitions_are_restored() {
+    let (_scratch, config) = restore_earlier_backup("earlier-backups.tar.gz", "kv");
+    assert_has_pairs(&Up::start(&["--config", &config]), "2");
+
+    let scratch = unpack(&root().join("tests/fixtures/samples/06caff1e.tar.gz"));
+    let config = configure(&scratch, 1, "restored");
+    run([
+        "cluster",
+        "restore",
+        &scratch.path("archive"),
+        "--config",
+        &config,
+    ])
+    .good();
+    assert_eq!(Up::start(&["--config", &config]).get("greeting"), "hello");
+}
+
+/// Returns the deadlines in a backup of `kv`, in log time, of the keys with `prefix` and two digits.
+fn deadlines(backup: &str, prefix: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    let backups = Backup::list(&files(), Path::new(backup)).unwrap();
+    let mut opened = backups.last().unwrap().read(&files()).unwrap();
+    let mut state = Vec::new();
+    opened.state.read_to_end(&mut state).unwrap();
+
+    // A row of the queue is a deadline and a key, between their length and that of an empty value.
+    let len = 8 + prefix.len() + 2;
+    let rows = state.windows(4 + len + 4).filter_map(|row| {
+        let row = row.strip_prefix(&(len as u32).to_be_bytes())?;
+        let (deadline, key) = row.strip_suffix(&[0; 4])?.split_at(8);
+        key.starts_with(prefix.as_bytes())
+            .then(|| (key.to_vec(), deadline.to_vec()))
+    });
+    rows.collect()
 }
 
 #[test]
-fn the_backups_of_kv_with_partitions_are_refused() {
-    for (file, backup) in [
-        ("earlier-backups.tar.gz", "kv"),
-        ("06caff1e.tar.gz", "backup"),
-        ("06caff1e.tar.gz", "archive"),
-    ] {
-        let scratch = unpack(&root().join("tests/fixtures/samples").join(file));
-        let config = configure(&scratch, 1, "restored");
-        let backup = scratch.path(backup);
-        let restore = run(["cluster", "restore", &backup, "--config", &config]);
-        assert_refuses_partitions(&restore, 1);
-        assert!(!restore.bad(1).contains("damaged"), "{restore:?}");
-        assert!(!Path::new(&scratch.path("restored/node-1")).exists());
+fn a_backup_of_kv_with_partitions_keeps_its_values_and_ttls() {
+    let scratch = unpack(&root().join("tests/fixtures/samples/00f63028-kv.tar.gz"));
+    let config = configure(&scratch, 3, "restored");
+    let [old, new] = ["backup", "new"].map(|name| scratch.path(name));
+
+    // A read of the backup happens at its time, when nothing had expired.
+    let get = r#"{"Get": {"key": "brief-17"}}"#;
+    let value = run(["call", "--backup", &old, get, "--config", &config]);
+    assert_eq!(value.good(), r#"{"Value":"brief 17"}"#);
+
+    // Machines restore on their own, and must still form one cluster.
+    for id in ["1", "2", "3"] {
+        run(["cluster", "restore", &old, "--id", id, "--config", &config]).good();
     }
+    let cluster = Up::start(&["--config", &config]);
+
+    // Only the timer removes rows, because nothing writes to these keys.
+    assert_eq!(deadlines(&old, "brief-").len(), 64);
+    until("the expired keys are removed", || {
+        cluster.cluster(&["backup", &new]).good();
+        deadlines(&new, "brief-").is_empty()
+    });
+    assert_eq!(deadlines(&old, "lasting-").len(), 64);
+    assert_eq!(deadlines(&new, "lasting-"), deadlines(&old, "lasting-"));
+
+    let scan = cluster.kv(&["scan", "--hex", "--limit=1000"]);
+    assert_eq!(scan.stdout, read(Path::new(&scratch.path("scan.tsv"))));
+    cluster.set("lasting-17", "forever");
+    cluster.cluster(&["backup", &new]).good();
+    assert_eq!(deadlines(&new, "lasting-").len(), 63);
 }
 
 #[test]
@@ -185,60 +227,11 @@ fn the_logs_of_kv_with_partitions_are_refused() {
 
     let [archive, out, config] = ["archive", "out", "cluster.toml"].map(|name| scratch.path(name));
     let replay = ["cluster", "replay", &archive, "--until=end", "--out", &out];
-    assert_refuses_partitions(&run([&replay[..], &["--config", &config]].concat()), 1);
-}
-
-/// The old binary isn't available here, so this build plays both parts. They have the same `kv`
-/// command and wire format.
-#[test]
-fn the_recipe_in_the_changelog_moves_a_key_value_store() {
-    let [old, new] = [(); 2].map(|()| {
-        let mut nodes = Nodes::new(unicast_config(1));
-        nodes.start(1);
-        nodes
-    });
-    let kv = |nodes: &Nodes, arguments: &[&str]| {
-        let config = nodes.path().to_string_lossy().into_owned();
-        let options = ["kv", "--hex", "--timeout=60", "--config", &config];
-        run([&options, arguments].concat()).good().to_owned()
-    };
-
-    // Each of the largest values fills a page.
-    let every_byte = to_hex(&Vec::from_iter(0..=u8::MAX));
-    let pairs = [
-        (String::new(), "00".to_owned()),
-        ("00".to_owned(), String::new()),
-        (every_byte.repeat(4), every_byte.repeat(240)),
-        ("090a".to_owned(), every_byte.repeat(240)),
-        ("2d".to_owned(), "2d".to_owned()),
-        ("ff".to_owned(), every_byte.repeat(240)),
-    ];
-    for (key, value) in &pairs {
-        kv(&old, &["set", key, value]);
-    }
-    kv(&old, &["set", "--ttl=3600", "01", "02"]);
-
-    let changelog = read(&root().join("CHANGELOG.md"));
-    let (_, section) = changelog.split_once("# Moving the key-value").unwrap();
-    let (_, block) = section.split_once("```sh\n").unwrap();
-    let (recipe, _) = block.split_once("```").unwrap();
-
-    let scratch = Scratch::new();
-    for name in ["hovercraft", "hovercraft-old"] {
-        symlink(program(), scratch.path(name)).unwrap();
-    }
-    fs::copy(old.path(), scratch.path("old.toml")).unwrap();
-    fs::copy(new.path(), scratch.path("new.toml")).unwrap();
-    new.cluster(&["wait"]).good();
-    let mut bash = Command::new("bash");
-    bash.current_dir(scratch.path(""))
-        .args(["-c", &format!("PATH=$PWD:$PATH\n{recipe}")]);
-    finish(bash, b"").good();
-
-    for (key, value) in &pairs {
-        assert_eq!(kv(&new, &["get", key]), *value);
-    }
-    assert_eq!(kv(&new, &["get", "01"]), "02");
+    let replay = run([&replay[..], &["--config", &config]].concat());
+    assert!(
+        replay.bad(1).contains("`kv` with 8 partitions"),
+        "{replay:?}"
+    );
 }
 
 fn unpack_commit_00f63028() -> Scratch {

@@ -119,7 +119,7 @@ impl ArchiveReader {
             .verify_and_configure(&base.path, &self.config)
             .map_err(Failure::new)?;
         let load_failure = |error| backups::load_failure(base, &self.stop, &error);
-        let opened = backups::open(base, &self.stop).map_err(load_failure)?;
+        let opened = backups::open_as_written(base, &self.stop).map_err(load_failure)?;
 
         let Some(service) = service_of_snapshot(&opened.meta) else {
             return Err(Failure::new(ArchiveError::Format(base.path.clone())));

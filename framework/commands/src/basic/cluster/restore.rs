@@ -9,6 +9,7 @@ use hovercraft_control::node::{self, RestoreNodeError, StoredState};
 use hovercraft_core::applier::read_clock;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::node::SnapshotMeta;
+use hovercraft_core::storage::StorageError;
 use hovercraft_core::{NodeId, Revocation, UnixTime};
 use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
@@ -23,6 +24,7 @@ use crate::backups::{
 };
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say, tell};
+use crate::partitioned_kv;
 
 /// Create a new cluster's data directories from a backup.
 ///
@@ -140,7 +142,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         node::check_restore(&config, *node).map_err(error_for(*node))?;
     }
 
-    let open_backup = || FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new);
+    let converted = backup
+        .read(&files())
+        .and_then(partitioned_kv::convert)
+        .map_err(conversion_failure)?;
+    let path = &converted.as_ref().map_or(backup, |it| &it.backup).path;
+    let open_backup = || FileSnapshotStore::inspect(&files(), path).map_err(Failure::new);
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
         let name = args.app.as_deref().or(service);
@@ -248,6 +255,16 @@ fn expected_step(backup: &Backup) -> Option<Duration> {
     let clock = LogClock::new(read_clock(&mut opened.state).ok()?, log_time);
     let now = UnixTime::EPOCH + Duration::from_micros(wall_time());
     Some(now.since(clock.time_of_day()?))
+}
+
+fn conversion_failure(error: StorageError) -> Failure {
+    let is_full = matches!(error, StorageError::Full(_));
+    let failure = Failure::new(RestoreNodeError::from(error)).means("Nothing was restored.");
+    if is_full {
+        failure.todo("Set TMPDIR to a directory with disk space for two copies of the backup.")
+    } else {
+        failure
+    }
 }
 
 fn node_failure(node: NodeId, error: &RestoreNodeError) -> Failure {
