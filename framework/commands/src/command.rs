@@ -123,6 +123,11 @@ impl ClientArgs {
 
     /// Connects as a client of `app`. A cluster that runs a different service rejects it.
     pub(crate) fn connect_as(&self, app: &AnyApp) -> Result<Connection, Failure> {
+        Connection::open(&self.options_as(app)?)
+    }
+
+    /// Returns the options of [`connect_as`](Self::connect_as).
+    pub(crate) fn options_as(&self, app: &AnyApp) -> Result<ClientOptions, Failure> {
         let (mut config, remaining) =
             run_with_dns_timeout(self.timeout, || self.cluster.load_within(self.timeout))?;
         // Adjust the configuration as the nodes do, since that may raise the request and reply size
@@ -134,7 +139,7 @@ impl ClientArgs {
             ..config.client_options().without_bypass()
         };
         app.add_service_identity(&mut options)?;
-        Connection::open(&options)
+        Ok(options)
     }
 }
 

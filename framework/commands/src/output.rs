@@ -110,6 +110,14 @@ impl Failure {
         self
     }
 
+    /// Puts `subject` in front of the message.
+    pub(crate) fn about(self, subject: impl fmt::Display) -> Self {
+        Self {
+            what: format!("{subject}: {}", self.what),
+            ..self
+        }
+    }
+
     /// Adds an alternative to the advice.
     pub(crate) fn or_else(self, alternative: impl fmt::Display) -> Self {
         let advice = match &self.advice {

@@ -25,6 +25,7 @@ mod forks;
 mod full_disks;
 mod hangs;
 mod http;
+mod import;
 mod limits;
 mod locks;
 mod members;

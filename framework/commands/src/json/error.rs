@@ -53,6 +53,12 @@ impl ParseError {
         self.0.path.pop();
         self
     }
+
+    /// Makes the path relative to an item, by removing the argument's name and the index.
+    pub(crate) fn within_list_argument(mut self) -> Self {
+        self.0.path.truncate(self.0.path.len().saturating_sub(2));
+        self
+    }
 }
 
 impl fmt::Display for ParseError {

@@ -46,6 +46,7 @@ struct Argument {
     /// How many `Option`s the type starts with, such as two for `Option<Option<u8>>`.
     options: usize,
     is_string: bool,
+    is_list: bool,
 }
 
 /// A method's result, as JSON.
@@ -197,6 +198,22 @@ impl JsonMethod {
         Ok(parts.concat())
     }
 
+    /// If the only argument is a list, returns the JSON request's text before and after its items.
+    pub(crate) fn around_list(&self) -> Option<(String, &'static str)> {
+        let [list @ Argument { is_list: true, .. }] = &self.arguments[..] else {
+            return None;
+        };
+        let variant = Value::from(self.declared.forms.last()?.variant);
+        let name = Value::from(list.name);
+        Some((format!("{{{variant}:{{{name}:["), "]}}"))
+    }
+
+    /// Like [`explain`](Self::explain), for a [list](Self::around_list) with one item.
+    pub(crate) fn explain_item(&self, error: ParseError) -> String {
+        let error = error.within_variant().within_list_argument();
+        format!("invalid item for `{}`: {error}", self.signature)
+    }
+
     /// Explains why the result of [`request`](Self::request) couldn't be decoded.
     pub fn explain(&self, error: ParseError) -> String {
         // The user has never seen the variant around the arguments.
@@ -284,6 +301,7 @@ impl Argument {
             is_required: !field.has_default.unwrap_or(options > 0),
             options,
             is_string: is_string(request, field.shape),
+            is_list: matches!(request.shape(field.shape), Shape::Seq(_)),
         })
     }
 

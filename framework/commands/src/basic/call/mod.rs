@@ -1,9 +1,12 @@
+mod import;
+
 use std::process::ExitCode;
 
 use bytes::Bytes;
 use hovercraft_config::text::escape;
 use hovercraft_core::service::check_key;
 
+use self::import::ImportArgs;
 use super::verified_backup::{BackupArgs, VerifiedBackup};
 use crate::any_app::{AnyApp, Codec};
 use crate::args::ServiceArgs;
@@ -31,12 +34,16 @@ const SIZE_MAX: usize = usize::MAX;
 /// With --backup, a read is answered from a backup instead of a running cluster. The service sees
 /// the configuration's client key, as it would in the cluster.
 ///
+/// With --lines, each line of a file is passed to a write exactly once. If the import stops, run
+/// the same command again to resume it.
+///
 /// The examples assume the methods `show()` and `add(item: String, count: u32)`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
     hovercraft call\n  \
     hovercraft call add bolt 3\n  \
     hovercraft call add item=bolt count=3 --idempotency-key 'order 17'\n  \
+    hovercraft call add --lines items.jsonl\n  \
     hovercraft call --backup ./monday show\n  \
     hovercraft call '{\"Add\": {\"item\": \"bolt\", \"count\": 3}}'\n  \
     hovercraft call - < request.json")]
@@ -54,6 +61,8 @@ pub(crate) struct Args {
     client: ClientArgs,
     #[command(flatten)]
     service: ServiceArgs,
+    #[command(flatten)]
+    import: ImportArgs,
     #[command(flatten)]
     backup: BackupArgs,
 }
@@ -77,6 +86,9 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         None => args.service.app()?,
     };
 
+    if let Some(file) = &args.import.lines {
+        return import::run(&args, app, file);
+    }
     let Some(text) = &args.request else {
         return list_methods(app);
     };

@@ -17,6 +17,7 @@
 //! | `blobs` | 1 | a table of strings |
 //! | `shop`, `shop-2`, `shop-3` | 1 to 3 | a feed of orders |
 //! | `till` | 2 | uses `#[hovercraft::service]` |
+//! | `register` | 1 | takes rows, and notices if one is missing or repeated |
 //! | `values` | 1 | stores values of many shapes |
 //! | `desk` | 1 | offers with alarms, and no reads |
 //! | `bank` | 1 | a parallel service with accounts |
@@ -31,6 +32,7 @@ mod first;
 mod hangs;
 mod host;
 mod hosts;
+mod register;
 mod rows;
 mod shop;
 mod till;
@@ -370,6 +372,7 @@ fn main() -> ExitCode {
         "shop-2" => run::<shop::Shop<2>>(),
         "shop-3" => run::<shop::Shop<3>>(),
         "till" => run::<till::Till>(),
+        "register" => run::<register::Register>(),
         "values" => run::<values::Values>(),
         "alarms" => run::<alarms::Alarms>(),
         "desk" => run::<desk::Desk>(),
