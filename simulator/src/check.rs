@@ -76,21 +76,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use history::History;
 use history::linearizability::{self, Model, Verdict as Linearizability};
+use history::subject::Keys;
 use r2p2::client::{Class, Outcome};
 use rand::rngs::SmallRng;
 
 pub use crate::probe::CallResult;
-pub use history::subject::{Subject, Value};
+pub use history::subject::{Exercised, Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
 
 pub use crate::swarm::service::executed::Executed;
-pub use crate::swarm::service::exercised::Exercised;
 pub use crate::swarm::service::observed::PLANNED_PANIC;
 pub use crate::swarm::service::plan::SimulatedClient;
 pub use crate::swarm::simulation::Simulation;
 
 use crate::checkers::Violation;
-use crate::swarm::service::keys::Keys;
 use crate::swarm::service::operation::Operation;
 use crate::swarm::service::plan::{Generator, Invariant, Plan};
 use crate::swarm::{Options, Schemas, Verdict};
@@ -125,9 +124,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     ///
     /// `generate` receives a random number generator and the client that will send the request. To
     /// keep runs reproducible, it must not use any other source of randomness. By default, clients
-    /// send random values of the request type, built from small numbers, short strings and the
-    /// names of the clients' [keys](SimulatedClient). A `u64` is usually a key's number if its name
-    /// suggests that, as `key`, `tenant` and `user_id` do.
+    /// send random values of the request type, built from small numbers, short strings, the ids in
+    /// earlier replies and events, and the names of the clients' [keys](SimulatedClient). A `u64`
+    /// is usually a key's number if its name suggests that, as `key`, `tenant` and `user_id` do.
     pub fn requests(
         self,
         generate: impl Fn(&mut SmallRng, &SimulatedClient) -> S::Request + Send + Sync + 'static,
@@ -359,8 +358,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// Takes the [walks](Self::walks), and then executes `count` simulated runs, on all CPUs.
     ///
-    /// Afterwards, prints a summary. If a method never succeeded, or timers were set but never
-    /// fired, that is a warning, which appears even if the test harness captures output.
+    /// Afterwards, prints a summary. If a method or a variant in its arguments never succeeded, or
+    /// timers were set but never fired, that is a warning, which appears even if the test harness
+    /// captures output.
     ///
     /// # Panics
     /// If a walk or run fails. The failure is shrunk, which takes up to a minute for a run. The

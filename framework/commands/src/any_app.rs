@@ -158,6 +158,8 @@ pub struct AnyApp {
     audit_form: AuditForm,
     /// Generates random requests. `up` suggests one if `suggestion` is unset.
     pub requests: Option<RequestGenerator>,
+    /// Whether `requests` is only the default, which `record` replaces with one that sees replies.
+    pub has_default_requests: bool,
     /// The service as `record` runs it: called directly, without a node or external resources.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
@@ -198,6 +200,7 @@ impl AnyApp {
             json: None,
             audit_form: S::audit_form(),
             requests: None,
+            has_default_requests: false,
             candidate: None,
             show_request: S::show_request,
             client_hello: <S as Runnable<K>>::client_hello,

@@ -206,6 +206,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             self = self.requests(|rng, _| {
                 S::random_request(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
             });
+            self.app.has_default_requests = true;
         }
 
         let mut contents = Contents::default();

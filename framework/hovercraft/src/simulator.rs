@@ -37,8 +37,9 @@
 //!     .runs(3);
 //! ```
 //!
-//! Without [`requests`](Check::requests), clients call all methods with random arguments. Every
-//! client has a [named key](SimulatedClient), so the calls can get past your access checks.
+//! Without [`requests`](Check::requests), clients call all methods with random arguments, and with
+//! the ids from earlier replies. Every client has a [named key](SimulatedClient), so the calls can
+//! get past your access checks.
 //!
 //! A [`Model`] is an independent, simpler specification of the service. With [`Check::model`],
 //! every reply must be consistent with it:

@@ -20,8 +20,8 @@ use hovercraft_commands::versions::{Candidate, check};
 ///    rolled back.
 /// 4. Upgrading to the current version produces the same state on every node.
 ///
-/// Only changes that the recorded history exercises are detected. Its requests come from
-/// [`App::requests`](crate::App::requests).
+/// Only changes that the recorded history exercises are detected, so `record` warns about the
+/// methods and variants that never succeeded in it.
 ///
 /// ```no_run
 /// # #[derive(Default, serde::Serialize, serde::Deserialize)]

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::check::Exercised;
 use crate::page::{About, page};
 use crate::swarm::search::shrink::{Shrunk, run_again, shrink_simulation};
 use crate::swarm::service::executed::lock;
-use crate::swarm::service::exercised::Exercised;
 use crate::swarm::service::walk::{Walk, Walker};
 use crate::swarm::simulation::Simulation;
 use crate::swarm::{Case, Report, Verdict, seed_of};

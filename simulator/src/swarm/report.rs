@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 
-use super::service::exercised::Exercised;
 use super::verdict::Verdict;
+use crate::check::Exercised;
 use crate::world::{CounterTotals, Faults, MissedBound, Traffic};
 
 /// The outcome and statistics of a run.

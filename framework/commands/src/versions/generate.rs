@@ -1,18 +1,23 @@
 use std::time::Duration;
 
+use history::subject::{Exercised, Keys};
 use hovercraft_core::{ClientId, SessionEnd};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::recording::{Part, Recording, TrialCall};
+use super::recording::{Format, Part, Recording, TrialCall};
 use super::replay::{RestartMode, are_same_facts, replay};
+use super::requests::Requests;
 use super::trial::{COPIES, Candidate, Trial, find_panic, take_snapshot};
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
-use crate::requests::{RequestGenerator, missing_generator_failure};
+use crate::requests::RequestGenerator;
 
-const PARTS_PER_HISTORY: usize = 2;
+const PARTS_MIN: usize = 2;
+
+/// A history gets more parts while a method or variant hasn't succeeded.
+const PARTS_MAX: usize = 4;
 
 const PART_ENTRIES_MAX: usize = 120;
 
@@ -25,12 +30,11 @@ const PART_BYTES_MAX: usize = 16_000;
 /// One in this many entries is never a timer, so that histories cover overdue timers too.
 const OVERTAKING_INTERVAL: u64 = 3;
 
-const CLIENT_COUNT: usize = 3;
-
 /// Limits how far to jump ahead to a timer, since a far-future one may mean "never".
 const TIMER_JUMP_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
-/// Records a random history. Without `requests`, it uses random values of the request type.
+/// Records a random history with a client for each of `keys`, and returns what it has reached.
+/// Without `requests`, it uses random values of the request type.
 ///
 /// Fails if no request can be generated, or the service has indescribable types, panics on a write
 /// or is nondeterministic.
@@ -38,26 +42,33 @@ pub(super) fn generate_recording(
     candidate: &Candidate,
     name: &str,
     requests: Option<&RequestGenerator>,
-) -> Result<Recording, Failure> {
+    keys: &Keys,
+) -> Result<(Recording, Exercised), Failure> {
     let versions = candidate.versions(name).map_err(cannot_record)?;
     let current = versions.own();
     let trial = Trial::new(candidate, current, current);
     let mut log = HistoryGenerator {
         candidate,
-        requests,
+        keys,
+        requests: Requests::new(candidate, requests, keys, current.is_typed()),
         trial: &trial,
         replica: trial.new_replica(),
         rng: SmallRng::seed_from_u64(1),
         index: 0,
         now: Instant::ZERO,
-        sessions: [None; CLIENT_COUNT],
+        sessions: vec![None; keys.all().len()],
         session_end_reasons: [SessionEnd::Evicted, SessionEnd::Expired, SessionEnd::Closed],
     };
 
-    let parts = (0..PARTS_PER_HISTORY)
-        .map(|_| log.generate_part())
-        .collect::<Result<_, _>>()?;
+    let mut parts = Vec::new();
+    while parts.len() < PARTS_MIN
+        || (parts.len() < PARTS_MAX && log.requests.exercised().has_gaps())
+    {
+        parts.push(log.generate_part()?);
+        log.requests.aim_at_gaps();
+    }
     let mut recording = Recording {
+        format: Format::Second,
         descriptor: (**current).clone(),
         parts,
         switches: Vec::new(),
@@ -73,7 +84,7 @@ pub(super) fn generate_recording(
                  random numbers, global variables or `#[serde(skip)]`.",
             )
     })?;
-    Ok(recording)
+    Ok((recording, log.requests.exercised().clone()))
 }
 
 fn cannot_record(reason: impl std::fmt::Display) -> Failure {
@@ -105,14 +116,16 @@ fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
 
 struct HistoryGenerator<'a> {
     candidate: &'a Candidate,
-    requests: Option<&'a RequestGenerator>,
+    keys: &'a Keys,
+    requests: Requests<'a>,
     trial: &'a Trial<'a>,
     replica: Replica,
     rng: SmallRng,
     /// The last entry's index. `now` is its timestamp.
     index: u64,
     now: Instant,
-    sessions: [Option<ClientId>; CLIENT_COUNT],
+    /// The session of each client.
+    sessions: Vec<Option<ClientId>>,
     /// The reasons for ending a session. They are used in rotation, because so few sessions end
     /// that a random choice could miss one.
     session_end_reasons: [SessionEnd; 3],
@@ -156,32 +169,26 @@ impl HistoryGenerator<'_> {
         while !self.index.is_multiple_of(OVERTAKING_INTERVAL)
             && let Some((_, id)) = self.next_timer().filter(|(at, _)| *at <= self.now)
         {
-            steps.push(self.execute(None, Call::Timer(id), String::new())?);
+            steps.push(self.execute(None, Call::Timer(id))?);
             self.index += 1;
         }
 
-        let slot = self.rng.random_range(0..CLIENT_COUNT);
+        let slot = self.rng.random_range(0..self.sessions.len());
         steps.push(match self.sessions[slot] {
             None => {
                 let client = *self.sessions[slot].insert(ClientId(self.index));
-                self.execute(None, Call::SessionOpened(client), String::new())?
+                self.execute(Some(slot), Call::SessionOpened(client))?
             }
             Some(client) if self.rng.random_ratio(1, 25) => {
                 self.sessions[slot] = None;
                 self.session_end_reasons.rotate_left(1);
                 let call = Call::SessionClosed(client, self.session_end_reasons[0]);
-                self.execute(None, call, String::new())?
+                self.execute(None, call)?
             }
-            Some(client) => {
-                let request = match self.requests {
-                    Some(generate) => generate(&mut self.rng, slot as u64).1,
-                    None => self
-                        .candidate
-                        .random_request(&mut self.rng)
-                        .map_err(|_| missing_generator_failure("record"))?,
-                };
+            Some(_) => {
+                let request = self.requests.generate(&mut self.rng, slot)?;
                 let call = self.replica.classify(self.candidate.version(), &request);
-                self.execute(Some(client), call, self.candidate.request_text(&request))?
+                self.execute(Some(slot), call)?
             }
         });
         Ok(())
@@ -207,24 +214,41 @@ impl HistoryGenerator<'_> {
         self.now + Duration::from_millis(self.rng.random_range(0..=millis_max))
     }
 
-    /// Executes `call` at the current index and time, and returns it with its results.
+    /// Executes `call` at the current index and time, and returns it with its results. `slot` is
+    /// the number of the client that sends a request or opens a session.
     ///
     /// Fails if anything other than a read panics.
-    fn execute(
-        &mut self,
-        client: Option<ClientId>,
-        call: Call,
-        text: String,
-    ) -> Result<TrialCall, Failure> {
+    fn execute(&mut self, slot: Option<usize>, call: Call) -> Result<TrialCall, Failure> {
+        let (client, text) = match (&call, slot) {
+            (Call::Write(request) | Call::Read(request), Some(slot)) => {
+                let text = self.candidate.request_text(request);
+                (self.sessions[slot], self.keys.name_numbers(text))
+            }
+            _ => (None, String::new()),
+        };
         let mut step = TrialCall {
+            format: Format::Second,
             index: self.index,
             now: self.now,
             client,
+            key: slot.map(|slot| self.keys.of(slot).clone()),
             call,
             text,
             facts: Vec::new(),
         };
-        step.facts = self.trial.execute(&mut self.replica, &step);
+
+        let reply;
+        (step.facts, reply) = self.trial.execute_with_reply(&mut self.replica, &step);
+        self.requests.on_call(&step, reply.as_ref());
+        if self.next_timer().is_some() {
+            self.requests.on_timer_set();
+        }
+        for (session, event) in self.replica.effects().messages.iter() {
+            if let Some(slot) = self.sessions.iter().position(|it| *it == Some(*session)) {
+                self.requests.on_event(event, self.keys.of(slot));
+            }
+        }
+
         match find_panic(&step.facts) {
             // A panic in a read only fails that request.
             Some(panic) if !matches!(step.call, Call::Read(_)) => {

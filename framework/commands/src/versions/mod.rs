@@ -10,6 +10,7 @@
 mod generate;
 mod recording;
 mod replay;
+mod requests;
 #[cfg(test)]
 mod tests;
 mod trial;
@@ -17,6 +18,8 @@ mod trial;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+use history::subject::Keys;
 
 use self::recording::{Recording, Switch};
 pub use self::trial::Candidate;
@@ -73,6 +76,7 @@ pub(crate) fn record(
     candidate: &Candidate,
     name: &str,
     requests: Option<&RequestGenerator>,
+    keys: &Keys,
     directory: &Path,
     force: bool,
 ) -> Result<String, Failure> {
@@ -88,7 +92,7 @@ pub(crate) fn record(
         ));
     }
 
-    let mut recording = generate::generate_recording(candidate, name, requests)?;
+    let (mut recording, exercised) = generate::generate_recording(candidate, name, requests, keys)?;
     // It's for `check` to report an earlier file that is damaged, or a switch that fails.
     for (&from, path) in list_recordings(directory)?.range(..version) {
         if let Ok(earlier) = read_recording(path, from)
@@ -103,12 +107,20 @@ pub(crate) fn record(
     fs::create_dir_all(directory)
         .and_then(|()| fs::write(&file, &text))
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))?;
-    Ok(format!(
+    let mut message = format!(
         "recorded version {version} of {name} in {} ({} kB); commit this file\n{}",
         file.display(),
         text.len().div_ceil(1000),
         recording.summary()
-    ))
+    );
+    if let Some(gaps) = exercised.describe_gaps().filter(|_| exercised.has_gaps()) {
+        message += &format!(
+            "\nwarning: {gaps}. No test will notice a change there. Generate such requests with \
+             `App::requests`, or name the keys that they need with --key-names, and record again \
+             with --force"
+        );
+    }
+    Ok(message)
 }
 
 fn compare(

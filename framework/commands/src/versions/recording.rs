@@ -1,9 +1,9 @@
 //! A recorded version and its file format.
 //!
 //! ```text
-//! format 1
+//! format 2
 //! descriptor {"name":"book","version":1,…}
-//! 1 0.004s open 1
+//! 1 0.004s open 1 alice
 //! 2 0.019s write 1 00016103 # Add { item: "a", count: 3 }
 //!   reply 0003 # Left(3)
 //!   set 7 0.519s
@@ -14,17 +14,19 @@
 //! ```
 //!
 //! Each step has a log index, a log time and a call, followed by its indented [`Fact`]s. Anything
-//! after `#` is a comment and is never compared. From version 2 on, a line such as `upgrade 1` may
-//! precede the end, with the facts of a [`Switch`].
+//! after `#` is a comment and is never compared. A new session names its client's key, followed by
+//! `operator` if it has those rights. From version 2 on, a line such as `upgrade 1` may precede the
+//! end, with the facts of a [`Switch`].
 //!
 //! These files live in users' repositories for years. Any change to their meaning, including to
-//! [`TrialCall::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`FORMAT`]
+//! [`TrialCall::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`Format`]
 //! and a reader for the old one.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use history::subject::NamedKey;
 use hovercraft_core::service::{AgreedClock, Descriptor, SessionEnd, Timeline, UnixTime};
 use hovercraft_core::{ClientId, QueryContext};
 use r2p2::Instant;
@@ -32,11 +34,11 @@ use r2p2::Instant;
 use crate::output::{from_hex, to_hex};
 use crate::replica::{Call, Snapshot};
 
-const FORMAT: &str = "1";
-
 const CLOCK_START: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS_PER_SECOND);
 
-const FIRST_CLIENT_KEY: u64 = 1000;
+const FIRST_UNNAMED_KEY: u64 = 1000;
+
+const OPERATOR: &str = "operator";
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
@@ -49,8 +51,17 @@ const SESSION_ENDS: [(SessionEnd, &str); 3] = [
     (SessionEnd::Evicted, "evict"),
 ];
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Format {
+    /// A client's id implies its key, and calls follow the rules of a cluster in format 1.
+    First = 1,
+    /// Keys have names, and calls follow the rules of a cluster in format 2.
+    Second = 2,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Recording {
+    pub(super) format: Format,
     pub(super) descriptor: Descriptor,
     /// The history from the initial state. Never empty.
     pub(super) parts: Vec<Part>,
@@ -74,11 +85,14 @@ pub(super) struct Part {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct TrialCall {
+    pub(super) format: Format,
     /// Also determines the call's token and seed.
     pub(super) index: u64,
     pub(super) now: Instant,
     /// `None` for timers and session callbacks.
     pub(super) client: Option<ClientId>,
+    /// The key of `client`, or of the session that is opened. `None` in format 1.
+    pub(super) key: Option<NamedKey>,
     pub(super) call: Call,
     pub(super) text: String,
     pub(super) facts: Vec<Fact>,
@@ -95,19 +109,18 @@ pub(super) struct Fact {
 
 impl TrialCall {
     /// Returns the call's context under the active `version`.
-    ///
-    /// Clients share four keys, and those with odd ids are operators, so that a history covers both
-    /// sides of the service's access control.
     pub(super) fn context(&self, version: u32) -> QueryContext {
-        let context = context_at(self.index, self.now, version);
+        let context = context_at(self.format, self.index, self.now, version);
         let Some(client) = self.client else {
             return context;
         };
 
-        let context = context
-            .with_client(client)
-            .with_client_key(FIRST_CLIENT_KEY + client.0 % 4);
-        if client.0 % 2 == 1 {
+        let (key, is_operator) = match &self.key {
+            Some(key) => (key.number(), key.is_operator()),
+            None => (FIRST_UNNAMED_KEY + client.0 % 4, client.0 % 2 == 1),
+        };
+        let context = context.with_client(client).with_client_key(key);
+        if is_operator {
             context.with_operator_rights()
         } else {
             context
@@ -125,17 +138,23 @@ impl TrialCall {
         format!("step {}, {call}", self.index)
     }
 
-    /// Parses a step's first line: index, time, kind, client or timer id, and any request.
-    fn parse(words: &[&str], text: &str) -> Option<Self> {
-        let [index, now, kind, number, request @ ..] = words else {
+    /// Parses a step's first line: index, time, kind, client or timer id, and any request or key.
+    /// `keys` has the key of each earlier session.
+    fn parse(
+        format: Format,
+        words: &[&str],
+        text: &str,
+        keys: &mut BTreeMap<u64, NamedKey>,
+    ) -> Option<Self> {
+        let [index, now, kind, number, rest @ ..] = words else {
             return None;
         };
         let number: u64 = number.parse().ok()?;
-        let (client, call) = match (*kind, request) {
+        let (client, call) = match (*kind, rest) {
             ("write", [request]) => (Some(ClientId(number)), Call::Write(parse_bytes(request)?)),
             ("read", [request]) => (Some(ClientId(number)), Call::Read(parse_bytes(request)?)),
             ("timer", []) => (None, Call::Timer(number)),
-            ("open", []) => (None, Call::SessionOpened(ClientId(number))),
+            ("open", _) => (None, Call::SessionOpened(ClientId(number))),
             (kind, []) => {
                 let (end, _) = SESSION_ENDS.iter().find(|(_, word)| *word == kind)?;
                 (None, Call::SessionClosed(ClientId(number), *end))
@@ -143,12 +162,26 @@ impl TrialCall {
             _ => return None,
         };
 
+        let key = match (format, &call, rest) {
+            (Format::Second, Call::Write(_) | Call::Read(_), _) => Some(keys.get(&number)?.clone()),
+            (Format::Second, Call::SessionOpened(_), [name] | [name, OPERATOR]) => {
+                let key = NamedKey::new(name, rest.len() == 2);
+                keys.insert(number, key.clone());
+                Some(key)
+            }
+            (Format::First, Call::SessionOpened(_), []) => None,
+            (_, Call::SessionOpened(_), _) => return None,
+            _ => None,
+        };
+
         let index = index.parse().ok()?;
         let now = parse_time(now)?;
         Some(Self {
+            format,
             index,
             now,
             client,
+            key,
             call,
             text: text.to_owned(),
             facts: Vec::new(),
@@ -156,10 +189,13 @@ impl TrialCall {
     }
 }
 
-fn context_at(index: u64, now: Instant, version: u32) -> QueryContext {
-    // Format 2 would change the bytes of a recorded NaN.
-    QueryContext::at(index)
-        .in_format_1()
+fn context_at(format: Format, index: u64, now: Instant, version: u32) -> QueryContext {
+    let context = match format {
+        // The later rules would change the bytes of a recorded NaN.
+        Format::First => QueryContext::at(index).in_format_1(),
+        Format::Second => QueryContext::at(index),
+    };
+    context
         .with_time(now)
         .with_version(version)
         .with_seed(hash(&index.to_le_bytes()))
@@ -177,7 +213,11 @@ impl fmt::Display for TrialCall {
             Call::Write(request) => format!("write {sender} {}", format_bytes(request)),
             Call::Read(request) => format!("read {sender} {}", format_bytes(request)),
             Call::Timer(id) => format!("timer {id}"),
-            Call::SessionOpened(client) => format!("open {}", client.0),
+            Call::SessionOpened(ClientId(id)) => match &self.key {
+                Some(key) if key.is_operator() => format!("open {id} {} {OPERATOR}", key.name()),
+                Some(key) => format!("open {id} {}", key.name()),
+                None => format!("open {id}"),
+            },
             Call::SessionClosed(client, end) => {
                 let (_, word) = SESSION_ENDS
                     .iter()
@@ -202,12 +242,12 @@ impl fmt::Display for TrialCall {
 impl Recording {
     pub(super) fn upgrade_context(&self, version: u32) -> QueryContext {
         match self.parts.iter().flat_map(|part| &part.steps).next_back() {
-            Some(last) => context_at(last.index.saturating_add(1), last.now, version),
-            None => context_at(1, Instant::ZERO, version),
+            Some(last) => context_at(self.format, last.index.saturating_add(1), last.now, version),
+            None => context_at(self.format, 1, Instant::ZERO, version),
         }
     }
 
-    /// Counts the recorded calls by kind, and warns about request variants that never occur.
+    /// Counts the recorded calls by kind.
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
@@ -226,27 +266,11 @@ impl Recording {
             *counts.entry(name).or_default() += 1;
         }
 
-        let missing: Vec<&str> = self
-            .descriptor
-            .request_variants()
-            .iter()
-            .filter(|variant| !variant.names.iter().any(|name| counts.contains_key(name)))
-            .map(|variant| variant.names.first())
-            .collect();
-
         let counts: Vec<String> = counts
             .iter()
             .map(|(name, count)| format!("{count} {name}"))
             .collect();
-        let summary = format!("the history has {}", counts.join(", "));
-        if missing.is_empty() {
-            return summary;
-        }
-        format!(
-            "{summary}\nwarning: it has no {}, so no test will notice a change there; generate \
-             such requests with `App::requests`, and record again with --force",
-            missing.join(", ")
-        )
+        format!("the history has {}", counts.join(", "))
     }
 }
 
@@ -261,7 +285,7 @@ impl fmt::Display for Recording {
             f,
             "# Keep this file while a cluster or a backup has this version."
         )?;
-        writeln!(f, "format {FORMAT}\n")?;
+        writeln!(f, "format {}\n", self.format as u8)?;
 
         for text in self.descriptor.to_string().lines() {
             writeln!(f, "{}", format!("# {text}").trim_end())?;
@@ -306,15 +330,16 @@ impl FromStr for Recording {
         let format = lines
             .next()
             .and_then(|(_, line)| line.strip_prefix("format "));
-        match format {
-            Some(FORMAT) => {}
+        let format = match format {
+            Some("1") => Format::First,
+            Some("2") => Format::Second,
             Some(other) => {
                 return Err(format!(
-                    "it has format {other}, but this version of HovercRaft reads format {FORMAT}"
+                    "it has format {other}, but this version of HovercRaft reads formats 1 and 2"
                 ));
             }
             None => return Err("it does not begin with its format".to_owned()),
-        }
+        };
 
         let json = lines
             .next()
@@ -326,13 +351,14 @@ impl FromStr for Recording {
         let mut reader = BodyParser::default();
         for (number, line) in lines {
             reader
-                .read_line(line)
+                .read_line(format, line)
                 .ok_or_else(|| format!("line {number} is malformed"))?;
         }
         if !reader.has_ended {
             return Err("it is truncated".to_owned());
         }
         Ok(Self {
+            format,
             descriptor,
             parts: reader.parts,
             switches: reader.switches,
@@ -345,6 +371,7 @@ struct BodyParser {
     parts: Vec<Part>,
     steps: Vec<TrialCall>,
     switches: Vec<Switch>,
+    keys: BTreeMap<u64, NamedKey>,
     has_ended: bool,
 }
 
@@ -352,7 +379,7 @@ impl BodyParser {
     /// Parses one line into the current step or part.
     ///
     /// Returns `None` if the line is malformed or out of place.
-    fn read_line(&mut self, line: &str) -> Option<()> {
+    fn read_line(&mut self, format: Format, line: &str) -> Option<()> {
         if self.has_ended {
             return None;
         }
@@ -394,7 +421,9 @@ impl BodyParser {
                     text: text.to_owned(),
                 });
             }
-            _ => self.steps.push(TrialCall::parse(&words, text)?),
+            _ => self
+                .steps
+                .push(TrialCall::parse(format, &words, text, &mut self.keys)?),
         }
         Some(())
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use history::subject::Subject;
+use hovercraft_config::keys::client_number;
 use hovercraft_core::service::{BoxError, Migration, Reply, StateMachine};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
 use serde::{Deserialize, Serialize};
@@ -179,8 +180,18 @@ impl Directory {
         &self,
         force: bool,
     ) -> Result<String, String> {
+        self.record_with::<K, S>(None, &Keys::default(), force)
+    }
+
+    fn record_with<K: 'static, S: Subject<K> + Default + 'static>(
+        &self,
+        requests: Option<&RequestGenerator>,
+        keys: &Keys,
+        force: bool,
+    ) -> Result<String, String> {
         let candidate = Candidate::new(Arc::new(S::default));
-        record(&candidate, "leases", None, &self.0, force).map_err(|failure| failure.to_string())
+        record(&candidate, "leases", requests, keys, &self.0, force)
+            .map_err(|failure| failure.to_string())
     }
 
     fn check<K: 'static, S: Subject<K> + Default + 'static>(&self) -> Result<(), String> {
@@ -366,7 +377,10 @@ fn a_damaged_file_is_an_error() {
     let directory = Directory::with::<_, First>();
     let text = directory.text();
     let cases = [
-        (text.replace("format 1", "format 2"), "it has format 2"),
+        (text.replace("format 2", "format 3"), "it has format 3"),
+        (text.replace("format 2", "format 1"), "is malformed"),
+        (text.replacen(" alice\n", "\n", 1), "is malformed"),
+        (text.replacen("s open ", "s open 9", 1), "is malformed"),
         (text.replace("\nend\n", ""), "it is truncated"),
         (text.replacen("s open", "s opens", 1), "is malformed"),
         (
@@ -607,4 +621,139 @@ fn a_state_machine_may_write_other_snapshots_but_must_read_the_old_ones() {
         directory.check::<_, Count<8, 8>>(),
         &["cannot restore the snapshot: short"],
     );
+}
+
+#[derive(Serialize, Deserialize)]
+enum DeskRequest {
+    Place { kind: Kind },
+    Cancel { order: u64 },
+    Bust { trade: u64 },
+    Audit,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Kind {
+    Market,
+    Limit(u8),
+    Unsupported,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Fill {
+    trade: u64,
+}
+
+/// Hands out ids that can't be guessed. With `IS_CHANGED`, a successful `Cancel` has another reply.
+#[derive(Default, Serialize, Deserialize)]
+struct Desk<const IS_CHANGED: bool> {
+    orders: Vec<u64>,
+}
+
+impl<const IS_CHANGED: bool> Service for Desk<IS_CHANGED> {
+    type Request = DeskRequest;
+    type Reply = Result<u64, ()>;
+    type Event = Fill;
+
+    fn classify(_: &DeskRequest) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, request: DeskRequest, context: &mut Context<'_, Fill>) -> Self::Reply {
+        let succeeds = match request {
+            DeskRequest::Place {
+                kind: Kind::Unsupported,
+            } => false,
+            DeskRequest::Place { .. } => {
+                let order = context.new_id() as u64 | 1 << 40;
+                self.orders.push(order);
+                context.send(context.client().unwrap(), &Fill { trade: !order });
+                return Ok(order);
+            }
+            DeskRequest::Cancel { order } if self.orders.contains(&order) => {
+                return Ok(IS_CHANGED.into());
+            }
+            DeskRequest::Cancel { .. } => false,
+            DeskRequest::Bust { trade } => context.is_operator() && self.orders.contains(&!trade),
+            DeskRequest::Audit => context.client_key() == Some(client_number("auditor")),
+        };
+        succeeds.then_some(0).ok_or(())
+    }
+
+    fn query(&self, _: DeskRequest, _: &QueryContext) -> Self::Reply {
+        Err(())
+    }
+}
+
+#[test]
+fn a_history_reuses_ids_and_names_what_never_succeeded() {
+    let directory = Directory::new();
+    let message = directory.record::<_, Desk<false>>(false).unwrap();
+    let warning = "\nwarning: never succeeded: Audit, Place with Kind::Unsupported. ";
+    assert!(message.contains(warning), "{message}");
+    assert_eq!(directory.check::<_, Desk<false>>(), Ok(()));
+    assert_fails(directory.check::<_, Desk<true>>(), &["the write Cancel {"]);
+}
+
+#[test]
+fn a_history_has_the_keys_that_it_is_given() {
+    let directory = Directory::new();
+    let message = directory.record_with::<_, Desk<false>>(None, &Keys::new(&["auditor"]), false);
+    assert!(message.unwrap().contains("never succeeded: Place with"));
+    let text = directory.text();
+    assert!(text.contains(" auditor\n") && text.contains(" admin operator\n"));
+    assert_eq!(directory.check::<_, Desk<false>>(), Ok(()));
+}
+
+#[test]
+fn random_requests_fill_the_gaps_of_a_custom_generator() {
+    let only_market_orders: RequestGenerator = Arc::new(|_, _| {
+        let request = DeskRequest::Place { kind: Kind::Market };
+        (Class::Write, <Desk<false> as Subject<_>>::encode(request))
+    });
+    let directory = Directory::new();
+    let message =
+        directory.record_with::<_, Desk<false>>(Some(&only_market_orders), &Keys::default(), false);
+    assert!(
+        message
+            .unwrap()
+            .contains("never succeeded: Audit, Place with Kind::Unsupported. ")
+    );
+    assert_fails(directory.check::<_, Desk<true>>(), &["the write Cancel {"]);
+}
+
+#[test]
+fn a_file_in_format_1_keeps_its_implied_keys() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Caller;
+
+    impl Service for Caller {
+        type Request = ();
+        type Reply = (Option<u64>, bool);
+        type Event = ();
+
+        fn classify((): &()) -> Class {
+            Class::Read
+        }
+
+        fn apply(&mut self, (): (), _: &mut Context<'_>) -> Self::Reply {
+            unreachable!("every request is a read")
+        }
+
+        fn query(&self, (): (), context: &QueryContext) -> Self::Reply {
+            (context.client_key(), context.is_operator())
+        }
+    }
+
+    let directory = Directory::with::<_, Caller>();
+    let text = directory.text();
+    let descriptor = text.lines().find(|line| line.starts_with("descriptor "));
+    let old = format!(
+        "format 1\n{}\n1 0s open 1\n2 0s open 2\n\
+         3 0s read 1 -\n  reply 01e90701 # (Some(1001), true)\n\
+         4 0s read 2 -\n  reply 01ea0700 # (Some(1002), false)\n\
+         snapshot\n  state 00\nend\n",
+        descriptor.unwrap()
+    );
+    fs::write(recording_path(&directory.0, 1), old).unwrap();
+    assert_eq!(directory.check::<_, Caller>(), Ok(()));
 }

@@ -2,7 +2,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use history::subject::{Subject, Value, shorten};
+use history::subject::{Hints, Methods, Subject, Value, shorten};
 use hovercraft_core::StateMachine;
 use hovercraft_core::service::{Descriptor, Fit, Machine, Reply, Timers, Versions};
 use rand::rngs::SmallRng;
@@ -24,10 +24,13 @@ const PANIC: &str = "panic";
 pub struct Candidate {
     new_machine: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     version: u32,
-    random_request: fn(&mut SmallRng) -> Result<Bytes, String>,
+    random_request: fn(&mut SmallRng, Hints<'_>) -> Result<Bytes, String>,
+    trace_methods: fn() -> Methods,
     request_text: fn(&[u8]) -> String,
     reply_text: fn(&[u8]) -> String,
     event_text: fn(&[u8]) -> String,
+    reply_value: fn(&[u8]) -> Option<Value>,
+    event_value: fn(&[u8]) -> Option<Value>,
     state_value: fn(&[u8]) -> Option<Value>,
 }
 
@@ -37,10 +40,13 @@ impl Candidate {
         Self {
             new_machine: Box::new(move || new().into_state_machine().into()),
             version: <S::Machine as StateMachine>::VERSION,
-            random_request: |rng| S::random_request(rng).map(S::encode),
+            random_request: |rng, hints| S::random_request_with(rng, hints).map(S::encode),
+            trace_methods: S::trace_methods,
             request_text: S::request_text,
             reply_text: S::reply_text,
             event_text: S::event_text,
+            reply_value: S::reply_value,
+            event_value: S::event_value,
             state_value: S::state_value,
         }
     }
@@ -53,8 +59,24 @@ impl Candidate {
         (self.new_machine)().versions(name)
     }
 
-    pub(super) fn random_request(&self, rng: &mut SmallRng) -> Result<Bytes, String> {
-        (self.random_request)(rng)
+    pub(super) fn random_request(
+        &self,
+        rng: &mut SmallRng,
+        hints: Hints<'_>,
+    ) -> Result<Bytes, String> {
+        (self.random_request)(rng, hints)
+    }
+
+    pub(super) fn reply_value(&self, reply: &[u8]) -> Option<Value> {
+        (self.reply_value)(reply)
+    }
+
+    pub(super) fn event_value(&self, event: &[u8]) -> Option<Value> {
+        (self.event_value)(event)
+    }
+
+    pub(super) fn trace_methods(&self) -> Methods {
+        (self.trace_methods)()
     }
 
     pub(super) fn request_text(&self, request: &[u8]) -> String {
@@ -106,6 +128,15 @@ impl<'a> Trial<'a> {
 
     /// Executes `step` and returns its reply, events and timer changes.
     pub(super) fn execute(&self, replica: &mut Replica, step: &TrialCall) -> Vec<Fact> {
+        self.execute_with_reply(replica, step).0
+    }
+
+    /// Like `execute`, but also returns the reply itself, unless the call has panicked.
+    pub(super) fn execute_with_reply(
+        &self,
+        replica: &mut Replica,
+        step: &TrialCall,
+    ) -> (Vec<Fact>, Option<Reply>) {
         let mut timers_before = replica.effects().timers.clone();
         if let Call::Timer(id) = step.call {
             timers_before.cancel(id);
@@ -115,10 +146,8 @@ impl<'a> Trial<'a> {
         let reply = match catch_panic(|| replica.execute(context, &step.call, REPLY_MAX)) {
             Ok(reply) => reply,
             Err(text) => {
-                return vec![Fact {
-                    exact: PANIC.to_owned(),
-                    text,
-                }];
+                let exact = PANIC.to_owned();
+                return (vec![Fact { exact, text }], None);
             }
         };
 
@@ -127,7 +156,7 @@ impl<'a> Trial<'a> {
             facts.push(self.reply_fact(&reply));
         }
         facts.extend(self.effect_facts(replica, &timers_before));
-        facts
+        (facts, Some(reply))
     }
 
     /// Switches from the end of an `earlier` history to the active version, and returns the events,

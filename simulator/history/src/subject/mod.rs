@@ -1,20 +1,29 @@
-//! Generates requests for a service under test, and formats its messages.
+//! Generates requests for a service under test, tracks what they reach, and formats its messages.
 //!
-//! This lives outside the simulator so that `demo` and `up` can be built without it.
+//! This lives outside the simulator so that `demo`, `up` and `record` can be built without it.
 
+mod exercised;
+mod keys;
+mod methods;
+mod names;
 mod random;
+mod received;
+mod retries;
 mod value;
 
 use bytes::Bytes;
 use hovercraft_core::service::{
-    Bytewise, IntoStateMachine, Message, Method, MethodTable, Typed, Valuewise, decode_message,
-    encode,
+    Bytewise, IntoStateMachine, Message, Method, Typed, Valuewise, decode_message, encode_request,
 };
 use hovercraft_core::{Service, StateMachine};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-pub use self::random::NamedKey;
+pub use self::exercised::Exercised;
+pub use self::keys::{Keys, NamedKey};
+pub use self::methods::Methods;
+pub use self::random::Hints;
+pub use self::received::Received;
 pub use self::value::{Difference, Value, shorten};
 
 /// A [`Service`] or [`StateMachine`] that the simulator and `demo` can test.
@@ -47,15 +56,15 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     /// Generates a random request, or explains why the type doesn't allow it.
     #[doc(hidden)]
     fn random_request(rng: &mut SmallRng) -> Result<Self::Request, String> {
-        Self::random_request_with(rng, &[])
+        Self::random_request_with(rng, Hints::default())
     }
 
-    /// Like `random_request`, but some arguments are the names or numbers of `keys`.
+    /// Like `random_request`, but some arguments come from `hints`.
     #[doc(hidden)]
-    fn random_request_with(rng: &mut SmallRng, keys: &[NamedKey]) -> Result<Self::Request, String>;
+    fn random_request_with(rng: &mut SmallRng, hints: Hints<'_>) -> Result<Self::Request, String>;
 
     #[doc(hidden)]
-    fn trace_methods() -> MethodTable;
+    fn trace_methods() -> Methods;
 
     /// Formats a message briefly, as do `reply_text` and `event_text`.
     #[doc(hidden)]
@@ -104,7 +113,7 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn encode(request: <S as Service>::Request) -> Bytes {
-        encode(&request)
+        encode_request(&request).unwrap_or_else(|error| panic!("cannot encode a request: {error}"))
     }
 
     fn decode_request(bytes: &Bytes) -> Option<<S as Service>::Request> {
@@ -117,13 +126,13 @@ impl<S: Service> Subject<Valuewise> for S {
 
     fn random_request_with(
         rng: &mut SmallRng,
-        keys: &[NamedKey],
+        hints: Hints<'_>,
     ) -> Result<<S as Service>::Request, String> {
-        random::generate(rng, keys)
+        random::generate(rng, hints)
     }
 
-    fn trace_methods() -> MethodTable {
-        MethodTable::of::<S>()
+    fn trace_methods() -> Methods {
+        Methods::of::<S>()
     }
 
     fn request_text(bytes: &[u8]) -> String {
@@ -189,13 +198,13 @@ impl<M: StateMachine> Subject<Bytewise> for M {
         Some(bytes.clone())
     }
 
-    fn random_request_with(rng: &mut SmallRng, _: &[NamedKey]) -> Result<Bytes, String> {
+    fn random_request_with(rng: &mut SmallRng, _: Hints<'_>) -> Result<Bytes, String> {
         let len = rng.random_range(0..=RANDOM_REQUEST_LEN_MAX);
         Ok((0..len).map(|_| rng.random::<u8>()).collect())
     }
 
-    fn trace_methods() -> MethodTable {
-        MethodTable::default()
+    fn trace_methods() -> Methods {
+        Methods::default()
     }
 
     fn request_text(bytes: &[u8]) -> String {

@@ -1,6 +1,9 @@
-//! Generates random values of any deserializable type. Numbers and strings come from a small pool,
-//! so that requests often refer to the same things. If the clients have keys, the pool also has
-//! their names and numbers, so that an operator's request can grant access to one of them.
+//! Generates random values of any deserializable type.
+//!
+//! Numbers and strings come from a small pool, so that requests often refer to the same things.
+//! [`Hints`] add the clients' keys, so that an operator's request can grant access to one of them,
+//! and the ids from earlier replies. Where a type rejects such values, we
+//! [try others](super::retries), such as decimals and dates.
 
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -10,6 +13,13 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
+use super::keys::NamedKey;
+use super::names::{Label, suggests_key};
+use super::received::{LIKELY, Received, Scalar, UNLIKELY};
+use super::retries::{Attempt, Retries};
+
+include!("sample_strings.rs");
+
 const COLLECTION_LEN_MAX: usize = 3;
 
 /// From this depth, lists are empty and options are `None`, so that recursive types terminate.
@@ -17,93 +27,63 @@ const DEPTH_MAX: u32 = 6;
 
 const RECURSION_LIMIT: u32 = 40;
 
-const ATTEMPTS: u32 = 100;
-
-/// A field whose name ends with one of these probably refers to a client's key.
-const KEY_WORDS: [&str; 13] = [
-    "key",
-    "client",
-    "caller",
-    "tenant",
-    "user",
-    "owner",
-    "member",
-    "account",
-    "principal",
-    "worker",
-    "admin",
-    "grant",
-    "revoke",
+/// Like our integers, these are too small to overflow a sum or product. They are tried before the
+/// samples, some of which would be huge decimals.
+const DECIMALS: [&str; 12] = [
+    "1", "2", "3", "4", "10", "100", "0.5", "1.5", "2.50", "0.01", "0", "-1",
 ];
 
-/// A client's key, as `hovercraft key client NAME` creates it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NamedKey {
-    name: String,
-    number: u64,
+/// For types with a minimum, such as a year or a port.
+const LARGE_NUMBERS: [u16; 6] = [100, 200, 1000, 1024, 2001, 8080];
+
+/// The sizes of common ids, hashes and signatures.
+const BYTE_STRING_LENS: [usize; 7] = [4, 8, 12, 16, 20, 32, 64];
+
+/// After this many rejections, a part gets the large numbers, the samples and the other sizes.
+const ORDINARY_ATTEMPTS: usize = 12;
+
+/// What a client knows that makes its random requests more likely to succeed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Hints<'a> {
+    /// The keys of all clients.
+    pub keys: &'a [NamedKey],
+    /// The key of the client that will send the request.
+    pub sender: Option<&'a NamedKey>,
+    /// Values from earlier replies and events.
+    pub received: Option<&'a Received>,
 }
 
-impl NamedKey {
-    /// Describes the key `name`, which services see as `number`.
-    pub fn new(name: &str, number: u64) -> Self {
-        Self {
-            name: name.to_owned(),
-            number,
-        }
-    }
-
-    /// Returns the key's name.
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Returns the number that services see.
-    pub fn number(&self) -> u64 {
-        self.number
-    }
-}
-
-/// Generates a value, retrying because a type may reject some values of its fields.
+/// Generates a value, or returns why `T` rejected the last one.
 pub(super) fn generate<T: DeserializeOwned>(
     rng: &mut SmallRng,
-    keys: &[NamedKey],
+    hints: Hints<'_>,
 ) -> Result<T, String> {
-    let mut last_error = String::new();
-    for _ in 0..ATTEMPTS {
-        let random = Random {
+    let mut value = None;
+    let result = Retries::run(rng, &mut |rng, retries| {
+        let mut random = Random {
             rng,
-            keys,
+            retries,
+            hints: &hints,
             name: "",
+            label: Label::default(),
+            attempt: Attempt::default(),
             depth: 0,
         };
-        match T::deserialize(random) {
-            Ok(value) => return Ok(value),
-            Err(error) => last_error = error.to_string(),
-        }
-    }
-    Err(last_error)
-}
-
-/// Returns whether a field, variant or type with this name probably holds a client's key.
-fn suggests_key(name: &str) -> bool {
-    let mut snake_case = String::new();
-    for letter in name.chars() {
-        if letter.is_uppercase() {
-            snake_case.push('_');
-        }
-        snake_case.push(letter.to_ascii_lowercase());
-    }
-
-    let mut words = snake_case.rsplit('_').filter(|word| *word != "id");
-    // `jobs_per_user` is a quantity.
-    words.next().is_some_and(|last| KEY_WORDS.contains(&last)) && words.next() != Some("per")
+        value = Some(random.part(|random| T::deserialize(random))?);
+        Generated::Ok(())
+    });
+    result.map_err(|error| error.to_string())?;
+    Ok(value.expect("the last attempt has succeeded"))
 }
 
 struct Random<'a> {
     rng: &'a mut SmallRng,
-    keys: &'a [NamedKey],
-    /// The name of the field, variant or type that says most about this value.
+    retries: &'a mut Retries,
+    hints: &'a Hints<'a>,
+    /// The name of the field, variant or type that best tells whether this value is a key.
     name: &'static str,
+    label: Label,
+    attempt: Attempt,
     depth: u32,
 }
 
@@ -112,40 +92,86 @@ type Generated<T> = Result<T, Error>;
 impl<'a> Random<'a> {
     fn nested(&mut self) -> Generated<Random<'_>> {
         if self.depth >= RECURSION_LIMIT {
-            return Err(Error::custom("the type is infinitely recursive"));
+            return Err(self.dead_end("the type is infinitely recursive"));
         }
+        let depth = self.depth + 1;
         Ok(Random {
-            rng: self.rng,
-            keys: self.keys,
-            name: self.name,
-            depth: self.depth + 1,
+            depth,
+            ..self.reborrow()
         })
     }
 
+    fn reborrow(&mut self) -> Random<'_> {
+        Random {
+            rng: self.rng,
+            retries: self.retries,
+            hints: self.hints,
+            name: self.name,
+            label: self.label,
+            attempt: self.attempt,
+            depth: self.depth,
+        }
+    }
+
+    /// Generates a part that is retried on its own if its type rejects it.
+    fn part<T>(&mut self, generate: impl FnOnce(Random<'_>) -> Generated<T>) -> Generated<T> {
+        let part = self.retries.enter(self.rng, &mut self.attempt);
+        let result = generate(self.reborrow());
+        if result.is_err() {
+            self.retries.on_failure(part);
+        }
+        result
+    }
+
+    fn dead_end(&mut self, reason: &str) -> Error {
+        self.retries.on_dead_end();
+        Error::custom(reason)
+    }
+
+    /// Goes through `options`, once the part has rejected the ordinary values.
+    fn unusual<T: Copy>(&self, options: &[T]) -> Option<T> {
+        (self.attempt.rejections >= ORDINARY_ATTEMPTS)
+            .then(|| options[self.attempt.position % options.len()])
+    }
+
+    fn received<T>(&mut self, fallback: f64, convert: fn(&Scalar) -> Option<T>) -> Option<T> {
+        let Hints {
+            sender, received, ..
+        } = *self.hints;
+        let received = received.filter(|_| self.attempt.rejections < 2)?;
+        received.pick(self.rng, self.label, sender, fallback, convert)
+    }
+
     fn key(&mut self, probability: f64) -> Option<&'a NamedKey> {
-        let keys = self.keys;
+        let keys = self.hints.keys;
         if keys.is_empty() || !self.rng.random_bool(probability) {
             return None;
         }
         Some(&keys[self.rng.random_range(0..keys.len())])
     }
 
+    fn integer<T: TryFrom<u128>>(&mut self) -> T {
+        (self.received(UNLIKELY, Scalar::to_number)).unwrap_or_else(|| self.new_integer())
+    }
+
     /// Key numbers are huge, so they would overflow sums if every `u64` could be one.
-    fn number_or_key(&mut self) -> u64 {
+    fn integer_or_key(&mut self) -> u64 {
+        if let Some(number) = self.received(UNLIKELY, Scalar::to_number) {
+            return number;
+        }
         if suggests_key(self.name)
             && let Some(key) = self.key(0.8)
         {
             return key.number();
         }
-        self.number().into()
+        self.new_integer()
     }
 
-    fn text_or_key(&mut self) -> &'a str {
-        let probability = if suggests_key(self.name) { 0.8 } else { 0.25 };
-        match self.key(probability) {
-            Some(key) => key.name(),
-            None => self.text(),
-        }
+    fn new_integer<T: TryFrom<u128>>(&mut self) -> T {
+        let fit = |number: u16| T::try_from(number.into()).ok();
+        (self.unusual(&LARGE_NUMBERS).and_then(fit))
+            .or_else(|| fit(self.number().into()))
+            .expect("a small number fits every type")
     }
 
     /// Returns a number that fits every integer type, and is usually very small.
@@ -154,18 +180,41 @@ impl<'a> Random<'a> {
         self.rng.random_range(0..limit)
     }
 
+    fn string(&mut self) -> String {
+        (self.received(UNLIKELY, Scalar::to_text)).unwrap_or_else(|| self.new_string().to_owned())
+    }
+
+    fn new_string(&mut self) -> &'a str {
+        if let Some(sample) = self.unusual(SAMPLE_STRINGS) {
+            return sample;
+        }
+        // One rejection may only mean that the string was empty.
+        if self.attempt.rejections >= 2 {
+            return DECIMALS[self.rng.random_range(0..DECIMALS.len())];
+        }
+
+        let probability = if suggests_key(self.name) { 0.8 } else { 0.25 };
+        match self.key(probability) {
+            Some(key) => key.name(),
+            None => self.text(),
+        }
+    }
+
     fn text(&mut self) -> &'static str {
         ["a", "b", "c", "d", ""][self.rng.random_range(0..5)]
     }
 
-    /// Returns a short string or 16 bytes, the only length that a UUID accepts.
-    fn bytes(&mut self) -> &'static [u8] {
-        const IDS: [[u8; 16]; 4] = [[1; 16], [2; 16], [3; 16], [4; 16]];
-        if self.rng.random() {
-            self.text().as_bytes()
-        } else {
-            &IDS[self.rng.random_range(0..IDS.len())]
+    /// Usually returns a short string or 16 bytes, the only length that a UUID accepts.
+    fn bytes(&mut self) -> Vec<u8> {
+        if let Some(bytes) = self.received(LIKELY, Scalar::to_bytes) {
+            return bytes;
         }
+        let len = match self.unusual(&BYTE_STRING_LENS) {
+            Some(len) => len,
+            None if self.rng.random() => return self.text().into(),
+            None => 16,
+        };
+        vec![self.rng.random_range(1..=4); len]
     }
 
     fn len(&mut self) -> usize {
@@ -189,34 +238,34 @@ macro_rules! deserialize_scalars {
 impl<'de> Deserializer<'de> for Random<'_> {
     type Error = Error;
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Generated<V::Value> {
-        Err(Error::custom("the type needs a self-describing format"))
+    fn deserialize_any<V: Visitor<'de>>(mut self, _: V) -> Generated<V::Value> {
+        Err(self.dead_end("the type needs a self-describing format"))
     }
 
     deserialize_scalars!(
         deserialize_bool visit_bool |random| random.rng.random(),
-        deserialize_i8 visit_i8 |random| random.number() as i8,
-        deserialize_i16 visit_i16 |random| random.number().into(),
-        deserialize_i32 visit_i32 |random| random.number().into(),
-        deserialize_i64 visit_i64 |random| random.number().into(),
-        deserialize_i128 visit_i128 |random| random.number().into(),
-        deserialize_u8 visit_u8 |random| random.number(),
-        deserialize_u16 visit_u16 |random| random.number().into(),
-        deserialize_u32 visit_u32 |random| random.number().into(),
-        deserialize_u64 visit_u64 |random| random.number_or_key(),
-        deserialize_u128 visit_u128 |random| random.number().into(),
+        deserialize_i8 visit_i8 Self::integer,
+        deserialize_i16 visit_i16 Self::integer,
+        deserialize_i32 visit_i32 Self::integer,
+        deserialize_i64 visit_i64 Self::integer,
+        deserialize_i128 visit_i128 Self::integer,
+        deserialize_u8 visit_u8 Self::integer,
+        deserialize_u16 visit_u16 Self::integer,
+        deserialize_u32 visit_u32 Self::integer,
+        deserialize_u64 visit_u64 Self::integer_or_key,
+        deserialize_u128 visit_u128 Self::integer,
         deserialize_f32 visit_f32 |random| random.number().into(),
         deserialize_f64 visit_f64 |random| random.number().into(),
         deserialize_char visit_char |random| char::from(b'a' + random.number() % 5),
-        deserialize_str visit_str |random| random.text_or_key(),
-        deserialize_string visit_str |random| random.text_or_key(),
-        deserialize_bytes visit_bytes |random| random.bytes(),
-        deserialize_byte_buf visit_bytes |random| random.bytes(),
+        deserialize_str visit_string Self::string,
+        deserialize_string visit_string Self::string,
+        deserialize_bytes visit_byte_buf Self::bytes,
+        deserialize_byte_buf visit_byte_buf Self::bytes,
     );
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
         if self.depth < DEPTH_MAX && self.rng.random() {
-            visitor.visit_some(self.nested()?)
+            self.nested()?.part(|random| visitor.visit_some(random))
         } else {
             visitor.visit_none()
         }
@@ -245,6 +294,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
         } else if suggests_key(name) {
             self.name = name;
         }
+        self.label = self.label.inside(name);
         visitor.visit_newtype_struct(self.nested()?)
     }
 
@@ -266,11 +316,12 @@ impl<'de> Deserializer<'de> for Random<'_> {
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
+        mut self,
+        name: &'static str,
         len: usize,
         visitor: V,
     ) -> Generated<V::Value> {
+        self.label = self.label.inside(name);
         self.deserialize_tuple(len, visitor)
     }
 
@@ -305,10 +356,11 @@ impl<'de> Deserializer<'de> for Random<'_> {
         visitor: V,
     ) -> Generated<V::Value> {
         if variants.is_empty() {
-            return Err(Error::custom("the type has no values"));
+            return Err(self.dead_end("the type has no values"));
         }
         let variant = self.rng.random_range(0..variants.len());
         self.name = variants[variant];
+        self.label = self.label.inside(self.name);
         visitor.visit_enum(Variant {
             random: self.nested()?,
             variant: variant as u32,
@@ -350,12 +402,13 @@ impl<'de> SeqAccess<'de> for Items<'_> {
         let mut random = self.random.nested()?;
         if let Some((&field, rest)) = self.fields.split_first() {
             self.fields = rest;
+            random.label = Label::of_field(random.name, field);
             // In `AddTenant { id }`, the outer name says more.
             if !["id", "name"].contains(&field) {
                 random.name = field;
             }
         }
-        seed.deserialize(random).map(Some)
+        random.part(|random| seed.deserialize(random)).map(Some)
     }
 }
 
@@ -367,7 +420,9 @@ impl<'de> MapAccess<'de> for Items<'_> {
     }
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Generated<T::Value> {
-        seed.deserialize(self.random.nested()?)
+        let mut random = self.random.nested()?;
+        random.label = Label::default();
+        random.part(|random| seed.deserialize(random))
     }
 }
 
@@ -393,8 +448,8 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         Ok(())
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Generated<T::Value> {
-        seed.deserialize(self.random)
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Generated<T::Value> {
+        self.random.part(|random| seed.deserialize(random))
     }
 
     fn tuple_variant<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Generated<V::Value> {
@@ -414,96 +469,4 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-    use std::num::NonZeroU8;
-
-    use rand::SeedableRng;
-    use serde::{Deserialize, Serialize};
-
-    use super::*;
-
-    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-    enum Order {
-        Place {
-            price: i64,
-            owner: Option<String>,
-            tags: Vec<char>,
-        },
-        Cancel(NonZeroU8),
-        Both(Box<Self>, Box<Self>),
-        Clear,
-    }
-
-    fn kind(order: &Order) -> u8 {
-        match order {
-            Order::Place { .. } => 0,
-            Order::Cancel(_) => 1,
-            Order::Both(..) => 2,
-            Order::Clear => 3,
-        }
-    }
-
-    #[test]
-    fn every_variant_is_generated_and_survives_the_encoding() {
-        let rng = &mut SmallRng::seed_from_u64(1);
-        let mut kinds = BTreeSet::new();
-        for _ in 0..200 {
-            let order: Order = generate(rng, &[]).unwrap();
-            kinds.insert(kind(&order));
-            assert_eq!(
-                hovercraft_core::service::decode(&hovercraft_core::service::encode(&order)),
-                Ok(order)
-            );
-        }
-        assert_eq!(kinds.len(), 4);
-    }
-
-    #[test]
-    fn maps_tuples_and_numbers_are_generated() {
-        let rng = &mut SmallRng::seed_from_u64(1);
-        let drawn: Vec<BTreeMap<(u8, bool), f64>> =
-            (0..20).map(|_| generate(rng, &[]).unwrap()).collect();
-        assert!(drawn.iter().any(|map| map.len() > 1));
-    }
-
-    #[test]
-    fn key_numbers_go_only_where_a_name_suggests_one() {
-        #[derive(Deserialize)]
-        enum Request {
-            AddTenant {
-                id: u64,
-                jobs_per_user: u64,
-                amount: u64,
-                label: String,
-            },
-        }
-
-        let keys = [NamedKey::new("alice", u64::MAX)];
-        let rng = &mut SmallRng::seed_from_u64(1);
-        let mut ids = BTreeSet::new();
-        let mut labels = BTreeSet::new();
-        for _ in 0..100 {
-            let Request::AddTenant {
-                id,
-                jobs_per_user,
-                amount,
-                label,
-            } = generate::<Request>(rng, &keys).unwrap();
-            assert!(jobs_per_user < 100 && amount < 100);
-            ids.insert(id);
-            labels.insert(label);
-        }
-        assert!(ids.contains(&u64::MAX) && ids.len() > 1, "{ids:?}");
-        assert!(labels.contains("alice") && labels.len() > 1, "{labels:?}");
-    }
-
-    #[test]
-    fn a_type_without_values_is_an_error() {
-        #[derive(Debug, Deserialize)]
-        enum Never {}
-
-        let error = generate::<Never>(&mut SmallRng::seed_from_u64(1), &[]).unwrap_err();
-        assert!(error.contains("no values"), "{error}");
-    }
-}
+mod tests;

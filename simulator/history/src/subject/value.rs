@@ -261,6 +261,10 @@ impl Serializer for TreeSerializer {
         name: &'static str,
         value: &T,
     ) -> Result {
+        // A `$` starts the name of a marker, which isn't part of the value.
+        if name.starts_with('$') {
+            return value.serialize(self);
+        }
         Ok(Value::Tuple(name, vec![value.serialize(self)?]))
     }
 

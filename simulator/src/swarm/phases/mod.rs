@@ -24,7 +24,7 @@ use super::options::Options;
 use super::report::Report;
 use super::service::age::Age;
 use super::service::executed::Logs;
-use super::service::exercised::Exercised;
+use super::service::exercised::exercised_by;
 use super::service::judge;
 use super::service::observed::Observed;
 use super::service::plan::Plan;
@@ -128,7 +128,7 @@ pub(crate) fn run_plan(
         time: world.map_or(Duration::ZERO, |world| world.now().since(Instant::ZERO)),
         operations: workload.map_or(0, Workload::executed_count),
         answered: workload.map_or(0, |workload| workload.successful_replies),
-        exercised: panics::catch(|| Exercised::of(plan, &logs)).unwrap_or_default(),
+        exercised: panics::catch(|| exercised_by(plan, &logs)).unwrap_or_default(),
         recent: world.map_or(Vec::new(), |world| {
             world.observer().recent().map(ToString::to_string).collect()
         }),
@@ -179,7 +179,7 @@ fn observed_world(
     }
 
     if plan.has_named_keys {
-        let key = |number| (plan.keys.of(number).number(), plan.keys.rights_of(number));
+        let key = |number| (plan.keys.of(number).number(), plan.keys.of(number).rights());
         config.client_keys = (0..config.clients).map(key).collect();
     }
 

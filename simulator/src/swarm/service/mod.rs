@@ -9,7 +9,6 @@ pub(crate) mod executed;
 pub(crate) mod exercised;
 mod explain;
 pub(super) mod judge;
-pub(crate) mod keys;
 pub(crate) mod observed;
 pub(crate) mod operation;
 pub(crate) mod plan;

@@ -1,15 +1,14 @@
 use std::fmt::Write;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use history::subject::{NamedKey, Subject, Value, shorten};
+use history::subject::{Hints, Keys, Methods, Received, Subject, Value, shorten};
 use hovercraft_core::Class;
-use hovercraft_core::service::{Fit, Machine, MethodTable, Versions};
+use hovercraft_core::service::{Fit, Machine, Versions};
 use rand::rngs::SmallRng;
 
 use super::age::Age;
-use super::executed::{Executed, Replica};
-use super::keys::Keys;
+use super::executed::{Executed, Replica, lock};
 use super::operation::Operation;
 use crate::probe::{Action, Call, CallOutput, CallResult};
 use crate::swarm::options::{Options, Schemas};
@@ -160,6 +159,22 @@ impl Plan {
     }
 
     pub(crate) fn generator(&self, age: Age, options: &Options, number: usize) -> Generator {
+        if let Some(clients) = self.custom_generator(age) {
+            return clients(options, number);
+        }
+
+        let random_request = self.build(age).random_request;
+        Box::new(move |rng, client| {
+            let hints = Hints {
+                keys: client.keys.all(),
+                sender: Some(client.keys.of(client.number)),
+                received: Some(&lock(&client.received)),
+            };
+            random_request(rng, hints)
+        })
+    }
+
+    fn custom_generator(&self, age: Age) -> Option<&NewGenerator> {
         let build = self.build(age);
         // Random bytes are hardly ever valid requests for an untyped state machine.
         let inherited = if build.is_typed() {
@@ -167,11 +182,7 @@ impl Plan {
         } else {
             self.new.clients.as_ref()
         };
-        let random_request = build.random_request;
-        match build.clients.as_ref().or(inherited) {
-            Some(clients) => clients(options, number),
-            None => Box::new(move |rng, client| random_request(rng, client.keys.all())),
-        }
+        build.clients.as_ref().or(inherited)
     }
 
     pub(super) fn call_text(&self, call: &Call) -> String {
@@ -202,13 +213,13 @@ impl Plan {
         let (Action::Write(request) | Action::Read(request)) = &call.action else {
             return None;
         };
-        let methods = self.build_of(call.context.version()).methods();
+        let methods = self.build_of(call.context.version()).methods().table();
         Some(methods.names()[methods.method_of(request)?].as_str())
     }
 }
 
-fn random_request<S: Subject<K>, K>(rng: &mut SmallRng, keys: &[NamedKey]) -> Bytes {
-    let request = S::random_request_with(rng, keys).unwrap_or_else(|error| {
+fn random_request<S: Subject<K>, K>(rng: &mut SmallRng, hints: Hints<'_>) -> Bytes {
+    let request = S::random_request_with(rng, hints).unwrap_or_else(|error| {
         panic!(
             "cannot generate random requests: {error}. Provide a generator with \
              `.requests(|rng, client| …)`"
@@ -224,8 +235,8 @@ pub(crate) struct Build {
     traced: Arc<OnceLock<Traced>>,
     /// Checks whether a request decodes. `None` for a `StateMachine`, which decodes its own.
     decodes: Option<fn(&Bytes) -> bool>,
-    trace_methods: fn() -> MethodTable,
-    random_request: fn(&mut SmallRng, &[NamedKey]) -> Bytes,
+    trace_methods: fn() -> Methods,
+    random_request: fn(&mut SmallRng, Hints<'_>) -> Bytes,
     pub(crate) clients: Option<NewGenerator>,
     pub(crate) invariants: Vec<Invariant>,
     pub(crate) formatters: Formatters,
@@ -234,7 +245,7 @@ pub(crate) struct Build {
 struct Traced {
     versions: Arc<Versions>,
     classifier: fn(u32, &[u8]) -> Class,
-    methods: MethodTable,
+    methods: Methods,
 }
 
 impl Build {
@@ -270,7 +281,7 @@ impl Build {
         self.traced().classifier
     }
 
-    pub(super) fn methods(&self) -> &MethodTable {
+    pub(super) fn methods(&self) -> &Methods {
         &self.traced().methods
     }
 
@@ -345,10 +356,30 @@ pub struct SimulatedClient {
     pub(crate) version: u32,
     pub(crate) sent: u64,
     pub(crate) last_reply: Option<Bytes>,
+    /// Shared by the clients of one run, because one may need an id that another has created.
+    pub(crate) received: Arc<Mutex<Received>>,
     pub(crate) details: SmallRng,
 }
 
 impl SimulatedClient {
+    pub(crate) fn on_reply(&mut self, plan: &Plan, reply: Bytes) {
+        self.remember(plan, plan.build(self.age).formatters.reply_value, &reply);
+        self.last_reply = Some(reply);
+    }
+
+    pub(crate) fn on_event(&self, plan: &Plan, event: &[u8]) {
+        self.remember(plan, plan.build(self.age).formatters.event_value, event);
+    }
+
+    fn remember(&self, plan: &Plan, decode: fn(&[u8]) -> Option<Value>, message: &[u8]) {
+        // Decoding takes time, and only the default generator needs it.
+        if plan.custom_generator(self.age).is_none()
+            && let Some(value) = decode(message)
+        {
+            lock(&self.received).add(&value, self.keys.of(self.number));
+        }
+    }
+
     /// Returns the client's number, starting at 0.
     pub fn number(&self) -> usize {
         self.number
@@ -368,7 +399,7 @@ impl SimulatedClient {
     /// Returns whether the service sees the client as an
     /// [operator](hovercraft_core::QueryContext::is_operator).
     pub fn is_operator(&self) -> bool {
-        self.keys.is_operator(self.number)
+        self.keys.of(self.number).is_operator()
     }
 
     /// Picks one of the clients' key names, for example to grant it access. It may be this
@@ -411,7 +442,7 @@ impl SimulatedClient {
     /// A client may have several requests in flight, so this isn't always the reply to its latest
     /// request.
     pub fn last_reply<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
-        hovercraft_core::service::decode(self.last_reply.as_ref()?).ok()
+        hovercraft_core::service::decode_message(self.last_reply.as_ref()?).ok()
     }
 
     /// Returns the client's latest successful reply as bytes.

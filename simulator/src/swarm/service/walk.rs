@@ -8,11 +8,12 @@
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use history::linearizability::BUDGET_DEFAULT;
+use history::subject::{Exercised, Received};
 use hovercraft_core::service::{AgreedClock, Effects, Machine, Timeline, ViewOffer};
 use hovercraft_core::{
     Class, ClientId, Context, Limits, LogIndex, QueryContext, Reply, SessionEnd, UnixTime,
@@ -24,7 +25,7 @@ use rand::rngs::SmallRng;
 
 use super::age::Age;
 use super::executed::{Finding, Logs, lock};
-use super::exercised::Exercised;
+use super::exercised::exercised_by;
 use super::explain::describe;
 use super::observed::{Observed, snapshot_of};
 use super::operation::Operation;
@@ -115,7 +116,7 @@ impl Walk {
     }
 
     pub(crate) fn exercised(&self) -> Exercised {
-        panics::catch(|| Exercised::of(&self.plan, &self.logs)).unwrap_or_default()
+        panics::catch(|| exercised_by(&self.plan, &self.logs)).unwrap_or_default()
     }
 
     /// Returns the walk with the fewest of these steps that fails in the same way.
@@ -372,8 +373,9 @@ impl<'a> Replica<'a> {
             Action::Write(request.clone())
         };
 
-        context = context.with_client_key(self.plan.keys.of(client).number());
-        if self.plan.keys.is_operator(client) {
+        let key = self.plan.keys.of(client);
+        context = context.with_client_key(key.number());
+        if key.is_operator() {
             context = context.with_operator_rights();
         }
         if let Some(session) = session {
@@ -484,7 +486,13 @@ struct Client {
 }
 
 impl Client {
-    fn new(plan: &Plan, options: &Options, number: usize, rng: &mut SmallRng) -> Self {
+    fn new(
+        plan: &Plan,
+        options: &Options,
+        number: usize,
+        received: Arc<Mutex<Received>>,
+        rng: &mut SmallRng,
+    ) -> Self {
         let state = SimulatedClient {
             number,
             keys: plan.keys.clone(),
@@ -493,6 +501,7 @@ impl Client {
             version: plan.new.version(),
             sent: 0,
             last_reply: None,
+            received,
             details: stream(options.seed, "details", number as u64),
         };
         Self {
@@ -500,6 +509,23 @@ impl Client {
             generator: plan.generator(Age::New, options, number),
             is_anonymous: rng.random_bool(0.1),
             session: None,
+        }
+    }
+}
+
+fn deliver_events(plan: &Plan, lines: &[Line], clients: &[Client]) {
+    for line in lines {
+        let Line::Call {
+            output: Some(output),
+            ..
+        } = line
+        else {
+            continue;
+        };
+        for (session, event) in &output.messages {
+            if let Some(client) = clients.iter().find(|it| it.session == Some(*session)) {
+                client.state.on_event(plan, event);
+            }
         }
     }
 }
@@ -514,8 +540,9 @@ fn wander(replica: &mut Replica<'_>) {
 
     // With more clients than keys, some share one, like the processes of an application.
     let count = rng.random_range(2..=plan.keys.all().len() + 2);
+    let received = Arc::default();
     let mut clients: Vec<_> = (0..count)
-        .map(|number| Client::new(plan, &options, number, rng))
+        .map(|number| Client::new(plan, &options, number, Arc::clone(&received), rng))
         .collect();
 
     let are_timers_late: bool = rng.random();
@@ -525,6 +552,7 @@ fn wander(replica: &mut Replica<'_>) {
         now += Duration::from_secs(86_400);
     }
 
+    let mut delivered_lines = 0;
     for _ in 0..rng.random_range(STEPS) {
         now += Duration::from_micros(rng.random_range(1..2_000));
         for _ in 0..TIMERS_IN_A_ROW_MAX {
@@ -533,6 +561,9 @@ fn wander(replica: &mut Replica<'_>) {
             }
             replica.append(now, StepKind::Timer);
         }
+
+        deliver_events(plan, &replica.trace.lines[delivered_lines..], &clients);
+        delivered_lines = replica.trace.lines.len();
 
         let client = &mut clients[rng.random_range(0..count)];
         match rng.random_range(0..100) {
@@ -553,7 +584,7 @@ fn wander(replica: &mut Replica<'_>) {
                     request,
                 };
                 if let Some(reply) = replica.append(now, kind) {
-                    client.state.last_reply = Some(reply);
+                    client.state.on_reply(plan, reply);
                 }
             }
             84..90 => {

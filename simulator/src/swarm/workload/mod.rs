@@ -6,10 +6,11 @@ mod sessions;
 mod subscriber;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use history::subject::Received;
 use hovercraft_core::client::Executed;
 use hovercraft_core::{Class, Mode};
 use r2p2::Instant;
@@ -90,7 +91,7 @@ struct Outstanding {
 }
 
 impl ClientWork {
-    fn new(options: &Options, plan: &Plan, number: usize) -> Self {
+    fn new(options: &Options, plan: &Plan, number: usize, received: Arc<Mutex<Received>>) -> Self {
         let age = age_of_client(options, number);
         let has_session = number >= options.sessionless_clients();
         let bundles = if has_session {
@@ -114,6 +115,7 @@ impl ClientWork {
                 version: plan.first_version(),
                 sent: 0,
                 last_reply: None,
+                received,
                 details: stream(options.seed, "details", number as u64),
             },
             operations_left: options.workload.operations * bundles.map_or(1, Bundles::load_factor),
@@ -180,8 +182,9 @@ pub(super) fn age_of_client(options: &Options, number: usize) -> Age {
 impl Workload {
     pub(super) fn new(options: &Options, plan: Arc<Plan>, logs: Logs) -> Self {
         let version = plan.first_version();
+        let received = Arc::default();
         let clients = (0..options.clients.count())
-            .map(|number| ClientWork::new(options, &plan, number))
+            .map(|number| ClientWork::new(options, &plan, number, Arc::clone(&received)))
             .collect();
 
         let changes_interface = plan.changes_interface();
@@ -257,7 +260,10 @@ impl Workload {
     }
 
     pub(super) fn check_sessions(&mut self, options: &Options, world: &mut World) {
-        if let Err(violation) = self.sessions.check(options, world, &self.logs) {
+        let on_event = |client: usize, event: &[u8]| {
+            self.clients[client].state.on_event(&self.plan, event);
+        };
+        if let Err(violation) = self.sessions.check(options, world, &self.logs, on_event) {
             world.report(violation);
         }
     }
@@ -567,7 +573,7 @@ impl Workload {
             .max(at + random_delay(&mut client.rng, think));
         if let Outcome::Ok(reply) = &completion.outcome {
             self.successful_replies += 1;
-            client.state.last_reply = Some(reply.clone());
+            client.state.on_reply(&self.plan, reply.clone());
             let operation = &self.operations[pending.operation_index];
             if let Some(subscriber) = client.subscriber.as_mut().filter(|_| operation.is_read) {
                 let index = completion.entry_index.unwrap_or(0);

@@ -65,8 +65,15 @@ impl Sessions {
         self.event_len_max = self.event_len_max.min(len_max);
     }
 
-    /// Checks the service calls and client events since the last check.
-    pub(super) fn check(&mut self, options: &Options, world: &mut World, logs: &Logs) -> Result {
+    /// Checks the service calls and client events since the last check, and passes each event to
+    /// `on_event` with the number of its client.
+    pub(super) fn check(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        logs: &Logs,
+        on_event: impl Fn(usize, &[u8]),
+    ) -> Result {
         // Behind a router there are no sessions, and many logs.
         if options.router().is_some() {
             return Ok(());
@@ -119,6 +126,9 @@ impl Sessions {
                 let is_outdated = self.outdated_clients.contains(&client);
                 let session = consumed.session.unwrap_or_default();
                 self.check_event(session, &consumed.event, is_outdated)?;
+                if let Notification::Event { body, .. } = &consumed.event {
+                    on_event(client, body);
+                }
             }
         }
         Ok(())

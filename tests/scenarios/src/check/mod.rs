@@ -2,6 +2,7 @@
 
 mod feeds;
 mod fields;
+mod generated;
 mod methods;
 #[expect(
     clippy::disallowed_methods,
