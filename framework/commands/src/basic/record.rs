@@ -34,7 +34,7 @@ pub(crate) struct Args {
         value_name = "NAME,...",
         value_delimiter = ',',
         value_parser = parse_key_name,
-        default_values = Keys::DEFAULT_NAMES
+        default_value = Keys::DEFAULT_NAMES.join(",")
     )]
     key_names: Vec<String>,
     #[command(flatten)]

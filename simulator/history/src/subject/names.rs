@@ -97,8 +97,8 @@ impl Meaning {
         !self.field.is_empty() && self.field == other.field
     }
 
-    pub(super) fn is_related_to(&self, other: &Self) -> bool {
-        self.has_field_of(other) || self.topics.iter().any(|it| other.topics.contains(it))
+    pub(super) fn has_topic_of(&self, other: &Self) -> bool {
+        self.topics.iter().any(|it| other.topics.contains(it))
     }
 }
 

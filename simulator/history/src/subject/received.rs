@@ -117,16 +117,20 @@ impl Received {
         }
 
         let mut candidates = Vec::new();
-        for Pool { meaning, values } in self.pools.values() {
+        for (pool, Pool { meaning, values }) in self.pools.values().enumerate() {
+            let is_same_field = wanted.has_field_of(meaning);
+            let is_same_topic = wanted.has_topic_of(meaning);
             for (scalar, key) in values {
                 let is_opaque = scalar.is_opaque();
-                if (is_opaque || wanted.is_id || wanted.has_field_of(meaning))
+                let is_id = is_opaque || meaning.is_id;
+                if (is_opaque || wanted.is_id || is_same_field)
                     && let Some(value) = convert(scalar)
                 {
                     candidates.push(Candidate {
                         value,
-                        is_related: wanted.is_related_to(meaning),
-                        is_id: is_opaque || meaning.is_id,
+                        pool,
+                        is_related: is_same_field || (is_same_topic && is_id),
+                        is_id,
                         is_own: sender.is_some_and(|sender| sender.number() == *key),
                     });
                 }
@@ -139,6 +143,11 @@ impl Received {
         }
         prefer(&mut candidates, rng, |it| it.is_related);
         prefer(&mut candidates, rng, |it| it.is_id);
+        // A kind of id that is rare so far gets the same chance as a common one.
+        let mut pools = Vec::from_iter(candidates.iter().map(|it| it.pool));
+        pools.dedup();
+        let pool = pools[rng.random_range(0..pools.len())];
+        candidates.retain(|it| it.pool == pool);
         // Often only its owner may use an id.
         prefer(&mut candidates, rng, |it| it.is_own);
         let chosen = rng.random_range(0..candidates.len());
@@ -148,6 +157,7 @@ impl Received {
 
 struct Candidate<T> {
     value: T,
+    pool: usize,
     is_related: bool,
     is_id: bool,
     is_own: bool,
