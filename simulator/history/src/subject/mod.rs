@@ -13,7 +13,7 @@ mod value;
 
 use bytes::Bytes;
 use hovercraft_core::service::{
-    Bytewise, IntoStateMachine, Message, Method, Typed, Valuewise, decode_message, encode_request,
+    Bytewise, IntoStateMachine, Message, Method, Typed, Valuewise, decode_sent, encode_request,
 };
 use hovercraft_core::{Service, StateMachine};
 use rand::RngExt;
@@ -117,11 +117,11 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn decode_request(bytes: &Bytes) -> Option<<S as Service>::Request> {
-        decode_message(bytes).ok()
+        decode_sent(bytes).ok()
     }
 
     fn decode_reply(bytes: &Bytes) -> Option<<S as Service>::Reply> {
-        decode_message(bytes).ok()
+        decode_sent(bytes).ok()
     }
 
     fn random_request_with(
@@ -233,7 +233,7 @@ impl<M: StateMachine> Subject<Bytewise> for M {
 }
 
 fn value_of<T: Message>(bytes: &[u8]) -> Option<Value> {
-    let message = decode_message::<T>(bytes).ok()?;
+    let message = decode_sent::<T>(bytes).ok()?;
     Some(Value::of(&message))
 }
 

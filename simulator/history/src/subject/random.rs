@@ -5,6 +5,7 @@
 //! and the ids from earlier replies. Where a type rejects such values, we
 //! [try others](super::retries), such as decimals and dates.
 
+use hovercraft_core::service::schema::SAMPLE_STRINGS;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::de::value::{Error, U32Deserializer};
@@ -17,8 +18,6 @@ use super::keys::NamedKey;
 use super::names::{Label, suggests_key};
 use super::received::{LIKELY, Received, Scalar, UNLIKELY};
 use super::retries::{Attempt, Retries};
-
-include!("sample_strings.rs");
 
 const COLLECTION_LEN_MAX: usize = 3;
 

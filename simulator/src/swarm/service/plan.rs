@@ -442,7 +442,7 @@ impl SimulatedClient {
     /// A client may have several requests in flight, so this isn't always the reply to its latest
     /// request.
     pub fn last_reply<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
-        hovercraft_core::service::decode_message(self.last_reply.as_ref()?).ok()
+        hovercraft_core::service::decode_sent(self.last_reply.as_ref()?).ok()
     }
 
     /// Returns the client's latest successful reply as bytes.

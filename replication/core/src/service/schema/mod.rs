@@ -32,8 +32,8 @@ pub(crate) use generate::generate;
 pub(crate) use known::Known;
 pub(crate) use read::{decode_older, uses_only_old_variants};
 pub(crate) use search::TablePaths;
-pub use trace::samples_of;
 pub(crate) use trace::{HashedPart, Traced, sample_at};
+pub use trace::{SAMPLE_STRINGS, samples_of};
 pub(crate) use write::{NEW_VARIANT, encode_older, outline, visit_tables};
 
 /// The structure of a serde type, as a graph of [`Shape`]s. Recursive types form cycles.

@@ -28,7 +28,7 @@ use refused::Refused;
 use samples::Style;
 use tracer::{Location, Tracer};
 
-pub(super) use samples::SAMPLE_STRINGS;
+pub use samples::SAMPLE_STRINGS;
 pub(super) use tracer::PANICS_MAX;
 
 #[derive(Clone)]

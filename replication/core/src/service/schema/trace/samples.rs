@@ -1,4 +1,5 @@
-pub(in crate::service::schema) const SAMPLE_STRINGS: &[&str] = &[
+/// Strings that common validating types accept.
+pub const SAMPLE_STRINGS: &[&str] = &[
     "",
     "1",
     "abc",
