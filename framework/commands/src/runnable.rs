@@ -3,7 +3,8 @@ use history::subject::Subject;
 use hovercraft_core::Service;
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{
-    Bytewise, ClientHello, Method, StateMachine, Valuewise, decode_sent, encode_request, with_key,
+    Bytewise, ClientHello, Interface, Method, StateMachine, Valuewise, decode_sent, encode_request,
+    with_key,
 };
 use serde::de::Error as _;
 
@@ -78,7 +79,8 @@ impl<S: Service> Runnable<Valuewise> for S {
     }
 
     fn show_event(event: &Bytes) -> Result<Bytes, String> {
-        to_json(&decode_sent::<S::Event>(event)?).map(Bytes::from)
+        let event = <S as Interface>::decode_event(event.clone());
+        to_json(&event.map_err(|error| error.to_string())?).map(Bytes::from)
     }
 
     fn with_key(request: &[u8], key: &str) -> Option<Bytes> {

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::ops::Bound;
-use std::time::Duration;
 
 use r2p2::Instant;
 use serde::ser::SerializeStruct as _;
@@ -10,13 +9,13 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::json::to_json;
 use super::table::{Table, key_codec::encode_key, scope};
-use super::timers::{ALARM_RETRY, ALARM_TIMER, retry_delay};
+use super::timers::{ALARM_TIMERS, retry_delay};
 use super::{Context, Message, QueryContext, UnixTime};
+use crate::mixing::mix;
 
 const BATCH_MAX: usize = 128;
 
-/// The earliest that a timer can be set for.
-const AT_ONCE: Duration = Duration::from_nanos(1);
+const TIMER_KEY: u8 = 0;
 
 /// Alarms that ring at a time of day, each under a key of your choice, such as an order's id.
 ///
@@ -53,6 +52,8 @@ pub struct Alarms<K> {
     alarms: Table<K, Alarm>,
     /// The values say whether an alarm must ring alone, because a run that included it has failed.
     queue: Table<(Turn, K), bool>,
+    /// Our timer's id. A table rather than a plain field, so that it is rolled back with the others.
+    timer: Table<u8, u64>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -61,25 +62,19 @@ struct Alarm {
     turn: Turn,
 }
 
-/// When an alarm is tried next, in nanoseconds since 1970.
+/// An alarm's place in the queue, with a time in nanoseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Turn {
-    First(u64),
-    /// Its handler has panicked. These come last, so that they can't hold up the others.
-    Again(u64),
+    Rings(u64),
+    /// Its handler has panicked. From this time on, it may rejoin the others.
+    SetAside(u64),
 }
 
 impl Turn {
     fn time(self) -> UnixTime {
-        let (Self::First(nanos) | Self::Again(nanos)) = self;
+        let (Self::Rings(nanos) | Self::SetAside(nanos)) = self;
         UnixTime::from_nanos(nanos)
     }
-}
-
-/// Returns whether a service's `timer` was called for its [`Alarms`] rather than for one of its own
-/// timers.
-pub const fn is_alarm_timer(id: u64) -> bool {
-    matches!(id, ALARM_TIMER | ALARM_RETRY)
 }
 
 impl<K: Message + Ord + Clone> Alarms<K> {
@@ -89,14 +84,23 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     }
 
     /// Sets the alarm for `key`, or moves it if there is one. A time in the past rings soon.
+    ///
+    /// # Panics
+    /// Panics in `apply_across` and `timer_across` of a parallel service, which can't reach the
+    /// timers of all their partitions.
     pub fn set<Q, E>(&mut self, key: &Q, at: UnixTime, context: &mut Context<'_, E>)
     where
         Q: ToOwned<Owned = K> + Serialize + ?Sized,
     {
+        assert!(
+            !*context.spans_partitions(),
+            "an alarm cannot be set in a call for several partitions; set it in a call for its own \
+             partition, or use `Parts::set_timer`"
+        );
         self.cancel(key);
-        let turn = Turn::First(at.as_nanos());
+        let turn = Turn::Rings(at.as_nanos());
         self.insert(key.to_owned(), Alarm { at, turn }, false);
-        wake_by(at, context);
+        self.wake_by(at, context);
     }
 
     /// Cancels the alarm for `key`, and returns whether there was one.
@@ -126,87 +130,119 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     /// the rest.
     ///
     /// Call this for each of your `Alarms` in every call of `timer`, and pass it the timer's id. It
-    /// returns nothing for the service's [own timers](is_alarm_timer).
+    /// returns nothing for the service's [own timers](super::is_alarm_timer).
     ///
     /// If the call of `timer` panics, it is undone, and its alarms ring again one by one. An alarm
     /// that still panics stays [due](Self::is_due), and is retried after 1 to 30 s.
     #[must_use = "these alarms don't ring again"]
     pub fn take_due<E>(&mut self, timer: u64, context: &mut Context<'_, E>) -> Vec<K> {
-        let at_once = context.now() + AT_ONCE;
-        // Only one of the service's `Alarms` rings at a time, so that a panic has one cause.
-        let has_turn =
-            is_alarm_timer(timer) && context.timer_deadline(ALARM_TIMER) != Some(at_once);
-        if !has_turn {
-            // This also helps if the service was out of timers when an alarm was set.
-            if !self.is_empty() && !context.is_timer_pending(ALARM_TIMER) {
-                wake_by(UnixTime::EPOCH, context);
+        let Some(own) = self.timer.get(&TIMER_KEY) else {
+            return Vec::new();
+        };
+
+        let now = context.wall_clock();
+        let mut batch = Vec::new();
+        if timer == own {
+            let is_alone;
+            (batch, is_alone) = self.take_batch(now);
+            // One at a time, and behind the others, so that they can't hold those up.
+            if !is_alone {
+                self.rejoin_one(now);
             }
+        } else if guard!("alarm-handler-panicked", timer == own + 1) {
+            // A run that returns alarms may panic again, which would undo what we note here.
+            self.isolate(now);
+        } else if context.is_timer_pending(own) {
             return Vec::new();
         }
 
-        let batch = match self.due_batch(context.wall_clock()) {
-            Ok(batch) => batch,
-            Err(next) => {
-                next.into_iter().for_each(|at| wake_by(at, context));
-                return Vec::new();
-            }
-        };
-        _ = context.set_any_timer(ALARM_TIMER, at_once);
-
-        let take = |(turn, key): (Turn, K)| {
-            self.queue.delete(&(turn, key.clone()));
-            self.alarms.delete(&key).map(|alarm| (key, alarm))
-        };
-        let batch = Vec::from_iter(batch.into_iter().filter_map(take));
-        // A run that returns alarms may panic again, which would undo what we note here.
-        if guard!("alarm-handler-panicked", timer == ALARM_RETRY) {
-            self.isolate(batch, context.wall_clock());
-            return Vec::new();
+        // For another timer, this helps if the service was out of timers when an alarm was set.
+        let heads = [Turn::Rings, Turn::SetAside].map(|turn| self.queued(turn).next());
+        if let Some(next) = heads
+            .iter()
+            .flatten()
+            .map(|((turn, _), _)| turn.time())
+            .min()
+        {
+            self.wake_by(next, context);
         }
-
-        if let Some(trail) = context.trail() {
+        if let Some(trail) = context.trail().filter(|_| timer == own) {
             let name = |(key, alarm): &(K, Alarm)| Some((to_json(key).ok()?, alarm.at));
             trail.name_alarms(batch.iter().filter_map(name).collect());
         }
         batch.into_iter().map(|(key, _)| key).collect()
     }
 
-    /// Returns the alarms that ring next, or else when one is due.
-    fn due_batch(&self, now: UnixTime) -> Result<Vec<(Turn, K)>, Option<UnixTime>> {
-        let mut next = Vec::new();
-        for [start, end] in [Turn::First, Turn::Again].map(|turn| [0, u64::MAX].map(turn)) {
-            let start = encode_key(&start);
-            let queue = self.queue.select(|rows| {
-                rows.range_between(Bound::Included(start.clone()), Bound::Unbounded)
-            });
-            let mut queue = queue.take_while(|((turn, _), _)| *turn <= end);
-            let Some((first, is_alone)) = queue.next() else {
-                continue;
-            };
-            if first.0.time() > now {
-                next.push(first.0.time());
-                continue;
-            }
-
-            let others = queue
-                .take_while(|((turn, _), is_alone)| turn.time() <= now && !is_alone)
-                .take(if is_alone { 0 } else { BATCH_MAX - 1 });
-            return Ok([first]
-                .into_iter()
-                .chain(others.map(|(it, _)| it))
-                .collect());
-        }
-        Err(next.into_iter().min())
+    /// Iterates over the part of the queue with this kind of turn.
+    fn queued(&self, turn: fn(u64) -> Turn) -> impl Iterator<Item = ((Turn, K), bool)> {
+        let start = Bound::Included(encode_key(&turn(0)));
+        let rows = self
+            .queue
+            .select(|rows| rows.range_between(start.clone(), Bound::Unbounded));
+        rows.take_while(move |((its_turn, _), _)| *its_turn <= turn(u64::MAX))
     }
 
-    /// Puts back the alarms of a run that has panicked. If there is only one, it was the cause.
-    fn isolate(&mut self, batch: Vec<(K, Alarm)>, now: UnixTime) {
-        let is_culprit = batch.len() == 1;
+    /// Removes the alarms that ring next, and says whether that is one which must ring alone.
+    fn take_batch(&mut self, now: UnixTime) -> (Vec<(K, Alarm)>, bool) {
+        let mut due = self
+            .queued(Turn::Rings)
+            .take_while(|((turn, _), _)| turn.time() <= now);
+        let Some((first, is_alone)) = due.next() else {
+            return (Vec::new(), false);
+        };
+        let others = due.map_while(|(place, is_alone)| (!is_alone).then_some(place));
+        let others = others.take(if is_alone { 0 } else { BATCH_MAX - 1 });
+        let places = Vec::from_iter([first].into_iter().chain(others));
+
+        let batch = places.into_iter().filter_map(|place| self.remove(place));
+        (batch.collect(), is_alone)
+    }
+
+    /// Deals with the alarms of a run that has panicked. Time only adds alarms behind those.
+    fn isolate(&mut self, now: UnixTime) {
+        let (batch, was_alone) = self.take_batch(now);
         for (key, mut alarm) in batch {
-            if is_culprit {
-                alarm.turn = Turn::Again((now + retry_delay(now.since(alarm.at))).as_nanos());
+            if was_alone {
+                alarm.turn = Turn::SetAside((now + retry_delay(now.since(alarm.at))).as_nanos());
             }
             self.insert(key, alarm, true);
+        }
+    }
+
+    fn rejoin_one(&mut self, now: UnixTime) {
+        let first = self.queued(Turn::SetAside).next();
+        if let Some((place, _)) = first.filter(|((turn, _), _)| turn.time() <= now)
+            && let Some((key, alarm)) = self.remove(place)
+        {
+            let turn = Turn::Rings(now.as_nanos());
+            self.insert(key, Alarm { turn, ..alarm }, true);
+        }
+    }
+
+    fn remove(&mut self, place: (Turn, K)) -> Option<(K, Alarm)> {
+        self.queue.delete(&place);
+        let (_, key) = place;
+        self.alarms.delete(&key).map(|alarm| (key, alarm))
+    }
+
+    /// Makes the timer fire by the time of day `at`. It never moves back, or steady writes would
+    /// keep it from firing. If the clock jumps ahead, as after an outage, the applier fires it early.
+    fn wake_by<E>(&mut self, at: UnixTime, context: &mut Context<'_, E>) {
+        let timer = self.timer.get(&TIMER_KEY).unwrap_or_else(|| {
+            let timer = unused_timer(context);
+            self.timer.put(&TIMER_KEY, &timer);
+            timer
+        });
+        let wake = if at <= context.wall_clock() {
+            context.now()
+        } else {
+            Instant::ZERO + at.since(context.clock().zero)
+        };
+
+        let is_early_enough = context.timer_deadline(timer).is_some_and(|it| it <= wake);
+        // Moving a timer that has panicked would make it forget that.
+        if !is_early_enough && !context.is_timer_overdue(timer) {
+            _ = context.set_any_timer(timer, wake);
         }
     }
 
@@ -230,26 +266,18 @@ impl<K: Message + Ord + Clone> Alarms<K> {
         Some(Self {
             alarms: self.alarms.read_view()?,
             // Reads don't use the queue.
-            queue: Table::new(),
+            ..Self::default()
         })
     }
 }
 
-/// Makes the timer fire by the time of day `at`. It never moves back, or steady writes would keep
-/// it from firing. If the clock jumps ahead, as after an outage, the applier fires it early.
-fn wake_by<E>(at: UnixTime, context: &mut Context<'_, E>) {
-    let wake = if at <= context.wall_clock() {
-        context.now() + AT_ONCE
-    } else {
-        Instant::ZERO + at.since(context.clock().zero)
-    };
-    let is_early_enough = context
-        .timer_deadline(ALARM_TIMER)
-        .is_some_and(|it| it <= wake);
-    // Moving a timer that has panicked would make it forget that.
-    if !is_early_enough && !context.is_timer_overdue(ALARM_TIMER) {
-        _ = context.set_any_timer(ALARM_TIMER, wake);
-    }
+/// The ids of idle `Alarms` can't be seen, so this picks one of millions at random.
+fn unused_timer<E>(context: &Context<'_, E>) -> u64 {
+    let spread = ALARM_TIMERS.end() - ALARM_TIMERS.start();
+    let ids =
+        (0..).map(|attempt| ALARM_TIMERS.start() | mix(&[context.token(), attempt]) & spread & !1);
+    let mut unused = ids.filter(|id| !context.is_timer_pending(*id));
+    unused.next().expect("there are more ids than timers")
 }
 
 impl<K: Message + Ord> Serialize for Alarms<K> {
@@ -257,9 +285,10 @@ impl<K: Message + Ord> Serialize for Alarms<K> {
         if self.alarms.lend(|alarm| alarm.at) {
             return scope::serialize_lent(serializer);
         }
-        let mut fields = serializer.serialize_struct("Alarms", 2)?;
+        let mut fields = serializer.serialize_struct("Alarms", 3)?;
         fields.serialize_field("alarms", &self.alarms)?;
         fields.serialize_field("queue", &self.queue)?;
+        fields.serialize_field("timer", &self.timer)?;
         fields.end()
     }
 }
@@ -269,6 +298,7 @@ impl<K> Default for Alarms<K> {
         Self {
             alarms: Table::default(),
             queue: Table::default(),
+            timer: Table::default(),
         }
     }
 }
@@ -278,6 +308,7 @@ impl<K> Clone for Alarms<K> {
         Self {
             alarms: self.alarms.clone(),
             queue: self.queue.clone(),
+            timer: self.timer.clone(),
         }
     }
 }
@@ -291,6 +322,8 @@ impl<K: Message + Ord + fmt::Debug> fmt::Debug for Alarms<K> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::service::{AgreedClock, Effects};
 
@@ -326,7 +359,7 @@ mod tests {
         fn run_for(&mut self, duration: Duration, is_poisoned: impl Fn(&u32) -> bool) {
             let end = self.now + duration;
             while let Some(timer) = self.effects.timers.first_due(end) {
-                self.now = self.effects.timers.next().unwrap();
+                self.now = self.now.max(self.effects.timers.next().unwrap());
                 self.effects.timers.cancel(timer.id());
                 self.runs += 1;
 
@@ -360,7 +393,7 @@ mod tests {
             service.rung,
             [(3, 5 * SECOND), (1, 7 * SECOND), (2, 3600 * SECOND)]
         );
-        assert_eq!((service.runs, service.effects.timers.next()), (7, None));
+        assert_eq!((service.runs, service.effects.timers.next()), (4, None));
     }
 
     #[test]
@@ -369,7 +402,7 @@ mod tests {
         (0..1000).for_each(|key| service.set(0, key, SECOND));
         service.run_for(2 * SECOND, |_| false);
         assert!(service.rung.iter().map(|(key, _)| *key).eq(0..1000));
-        assert_eq!(service.runs, 1000_usize.div_ceil(BATCH_MAX) + 1);
+        assert_eq!(service.runs, 1000_usize.div_ceil(BATCH_MAX));
     }
 
     #[test]
@@ -393,5 +426,20 @@ mod tests {
 
         service.run_for(31 * SECOND, |_| false);
         assert_eq!(service.rung.len(), 100);
+    }
+
+    #[test]
+    fn steady_alarms_are_not_blamed_for_one_that_panics_and_do_not_starve_it() {
+        let mut service = Service::default();
+        let step = Duration::from_micros(300);
+        service.set(0, 0, SECOND);
+        (1..20_000).for_each(|key| service.set(0, key, SECOND + step * key));
+
+        service.run_for(5 * SECOND, |key| *key == 0);
+        let is_punctual = |(key, time): &(u32, Duration)| *time < SECOND + step * (key + 20);
+        assert!(service.rung.len() > 13_000 && service.rung.iter().all(is_punctual));
+
+        service.run_for(5 * SECOND, |_| false);
+        assert_eq!(service.rung.len(), 20_000);
     }
 }

@@ -525,6 +525,7 @@ struct Scratch {
     event_bytes: BodyBytes,
     attempt: Attempt,
     is_in_transaction: bool,
+    spans_partitions: bool,
     has_rebuilt: bool,
     /// Outlasts the call, but isn't part of the state either.
     trail: Option<Box<Trail>>,
@@ -572,6 +573,7 @@ impl<'a, E> Context<'a, E> {
         effects.generators_created = 0;
         effects.scratch.timer_log().clear();
         effects.scratch.is_in_transaction = false;
+        effects.scratch.spans_partitions = false;
         Self {
             query_context: at,
             effects,
@@ -842,6 +844,11 @@ impl<'a, E> Context<'a, E> {
 
     pub(crate) fn is_in_transaction(&self) -> bool {
         self.effects.scratch.is_in_transaction
+    }
+
+    /// Whether the call has several partitions, but only the timers of the first.
+    pub(super) fn spans_partitions(&mut self) -> &mut bool {
+        &mut self.effects.scratch.spans_partitions
     }
 
     pub(super) fn count_rebuild(&mut self) {

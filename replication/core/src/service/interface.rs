@@ -1,7 +1,9 @@
+use std::any::TypeId;
+
 use crate::service::BoxError;
 use bytes::Bytes;
 
-use super::codec::{EncodeError, decode_sent, encode_request, panic_unencodable};
+use super::codec::{EncodeError, decode_message, decode_sent, encode_request, panic_unencodable};
 use super::typed::Service;
 use super::{Class, ClientHello};
 
@@ -74,6 +76,10 @@ impl<S: Service> Interface for S {
     }
 
     fn decode_event(event: Bytes) -> Result<S::Event, BoxError> {
+        // A client that knows of no events must not take one for `()` with a trailer.
+        if TypeId::of::<S::Event>() == TypeId::of::<()>() {
+            return Ok(decode_message(&event)?);
+        }
         Ok(decode_sent(&event)?)
     }
 }

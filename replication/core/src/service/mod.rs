@@ -57,7 +57,7 @@ pub use table::ByteTable;
 use table::Summary;
 
 pub use adapter::Typed;
-pub use alarms::{Alarms, is_alarm_timer};
+pub use alarms::Alarms;
 pub use codec::{
     DecodeError, KEY_LEN_MAX, Message, NESTING_MAX, Since, decode, decode_message, encode,
     encoded_len,
@@ -89,7 +89,7 @@ pub use reply::Reply;
 pub use rollback::marks;
 pub use schema::Schema;
 pub use timeline::Timeline;
-pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers};
+pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers, is_alarm_timer};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
 pub use version::{
     ClientHello, DESCRIPTOR_LEN_MAX, Descriptor, Fit, Incompatibility, Migration, Versions,

@@ -1,6 +1,7 @@
 //! A service's replicated timers (docs/internals/protocol/services.md#timers).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -17,12 +18,16 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Short, because the next run sets the failed alarms aside, and all others wait for that.
 const ALARM_RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
 
-/// The timer of all [`Alarms`](super::Alarms) in a service or partition.
-pub(super) const ALARM_TIMER: u64 = u64::from_be_bytes(*b"\xffalarms0");
+/// Each [`Alarms`](super::Alarms) has a timer with an even id in this range. If a run of it has
+/// panicked, the service gets the next id instead. It can't note that itself, as the run was undone.
+pub(super) const ALARM_TIMERS: RangeInclusive<u64> =
+    u64::from_be_bytes(*b"\xffalrm\0\0\0")..=u64::from_be_bytes(*b"\xffalrm\xff\xff\xff");
 
-/// What the service gets instead of [`ALARM_TIMER`] if its last run has panicked. It can't note
-/// that itself, because the run was undone.
-pub(super) const ALARM_RETRY: u64 = ALARM_TIMER + 1;
+/// Returns whether a service's `timer` was called for its [`Alarms`](super::Alarms) rather than for
+/// one of its own timers.
+pub fn is_alarm_timer(id: u64) -> bool {
+    ALARM_TIMERS.contains(&id)
+}
 
 /// Whatever has panicked waits as long as it is overdue, within bounds.
 pub(super) fn retry_delay(overdue: Duration) -> Duration {
@@ -82,10 +87,7 @@ impl SavedTimer {
 
     /// Returns the id to call the service with.
     pub(crate) fn id_for_service(self) -> u64 {
-        match self.id {
-            ALARM_TIMER if self.overdue_since.is_some() => ALARM_RETRY,
-            id => id,
-        }
+        self.id | u64::from(is_alarm_timer(self.id) && self.overdue_since.is_some())
     }
 
     pub(crate) fn mask(self) -> u64 {
@@ -191,11 +193,11 @@ impl Timers {
     /// Makes a timer that failed at `now` fire again later. It stays overdue meanwhile.
     pub(crate) fn postpone(&mut self, timer: SavedTimer, now: Instant) {
         let since = timer.overdue_since.or(timer.at).unwrap_or(now);
-        let delay = match timer.id {
-            ALARM_TIMER => now
-                .since(since)
-                .clamp(ALARM_RETRY_DELAY_MIN, RETRY_DELAY_MAX),
-            _ => retry_delay(now.since(since)),
+        let delay = if is_alarm_timer(timer.id) {
+            now.since(since)
+                .clamp(ALARM_RETRY_DELAY_MIN, RETRY_DELAY_MAX)
+        } else {
+            retry_delay(now.since(since))
         };
         self.restore(SavedTimer {
             at: Some(now + delay),
@@ -206,8 +208,9 @@ impl Timers {
 
     /// Makes the alarms look at the time of day, which has just been corrected.
     pub(crate) fn wake_alarms(&mut self, now: Instant) {
-        if self.get(ALARM_TIMER).is_some() && !self.is_overdue(ALARM_TIMER, now) {
-            self.insert(ALARM_TIMER, now, self.pending().mask(ALARM_TIMER));
+        let ids = self.pending().by_id.range(ALARM_TIMERS).map(|(id, _)| *id);
+        for id in Vec::from_iter(ids.filter(|id| !self.is_overdue(*id, now))) {
+            self.insert(id, now, self.pending().mask(id));
         }
     }
 

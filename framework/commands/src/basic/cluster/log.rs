@@ -375,7 +375,7 @@ impl Printer<'_> {
             ..
         } = callback;
         let effect = match callback.trigger {
-            // The timer behind the alarms also fires just to look at the clock.
+            // The timer behind the alarms also fires for one that was moved or cancelled.
             Trigger::Timer(id, _) if is_alarm_timer(id) => {
                 if alarms.is_empty() && events.is_empty() && !has_failed {
                     return;

@@ -228,10 +228,6 @@ pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeErro
 /// Decodes a request without a key, a reply or an event of a [`Service`](super::Service), ignoring
 /// the fields of later versions. Fails like [`decode_message`].
 pub fn decode_sent<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    // A client that knows of no events must not take one for `()` with a trailer.
-    if size_of::<T>() == 0 {
-        return decode_message(bytes);
-    }
     let decoded = message_limits()
         .decode_sent(bytes, UnknownSections::Ignored)
         .map_err(|error| describe_error(error, bytes, std::any::type_name::<T>()));

@@ -216,6 +216,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         call: impl FnOnce(&mut Parts<S>, &mut Context<'_, E>) -> R,
     ) -> R {
         let first = set.first();
+        *context.spans_partitions() = true;
         let mut timers = std::mem::take(&mut self.parts.partition_mut(first).timers);
         let result = with_timers(first, &mut timers, context, |context| {
             call(self.parts.declare(set), context)

@@ -209,3 +209,9 @@ fn old_and_new_builds_give_the_same_replies_until_the_switch() {
         );
     }
 }
+
+#[test]
+fn a_client_without_events_takes_none_for_a_unit() {
+    let event = Bytes::from_static(&[0, 2, 0]);
+    assert!(<Echo<First, 1> as crate::service::Interface>::decode_event(event).is_err());
+}

@@ -153,6 +153,8 @@ fn a_node_refuses_sections_that_are_unknown_unsorted_repeated_or_of_the_wrong_le
 }
 
 #[test]
-fn a_client_without_events_takes_none_for_a_unit() {
-    assert!(decode_sent::<()>(&[0, 2, 0]).is_err());
+fn a_struct_without_fields_can_gain_one() {
+    #[derive(PartialEq, Debug, Deserialize)]
+    struct Changed {}
+    assert_eq!(decode_sent(&[0, 2, 1, 7]), Ok(Changed {}));
 }
