@@ -21,8 +21,9 @@ use super::retries::{Attempt, Retries};
 
 const COLLECTION_LEN_MAX: usize = 3;
 
-/// From this depth, lists are empty and options are `None`, so that recursive types terminate.
-const DEPTH_MAX: u32 = 6;
+/// Inside this many lists, maps and options, any further ones are empty, so that recursive types
+/// terminate.
+const NESTED_COLLECTIONS_MAX: u32 = 4;
 
 const RECURSION_LIMIT: u32 = 40;
 
@@ -67,6 +68,7 @@ pub(super) fn generate<T: DeserializeOwned>(
             label: Label::default(),
             attempt: Attempt::default(),
             depth: 0,
+            collections: 0,
         };
         value = Some(random.part(|random| T::deserialize(random))?);
         Generated::Ok(())
@@ -84,6 +86,8 @@ struct Random<'a> {
     label: Label,
     attempt: Attempt,
     depth: u32,
+    /// How many lists, maps and options contain this value.
+    collections: u32,
 }
 
 type Generated<T> = Result<T, Error>;
@@ -109,6 +113,7 @@ impl<'a> Random<'a> {
             label: self.label,
             attempt: self.attempt,
             depth: self.depth,
+            collections: self.collections,
         }
     }
 
@@ -216,11 +221,18 @@ impl<'a> Random<'a> {
         vec![self.rng.random_range(1..=4); len]
     }
 
-    fn len(&mut self) -> usize {
-        if self.depth >= DEPTH_MAX {
-            0
-        } else {
+    /// Enters a list, map or option, and returns whether it may have contents.
+    fn enter_collection(&mut self) -> bool {
+        self.collections += 1;
+        self.collections <= NESTED_COLLECTIONS_MAX
+    }
+
+    /// Enters a list or map, and returns its length.
+    fn enter_list(&mut self) -> usize {
+        if self.enter_collection() {
             self.rng.random_range(0..=COLLECTION_LEN_MAX)
+        } else {
+            0
         }
     }
 }
@@ -263,7 +275,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
     );
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
-        if self.depth < DEPTH_MAX && self.rng.random() {
+        if self.enter_collection() && self.rng.random() {
             self.nested()?.part(|random| visitor.visit_some(random))
         } else {
             visitor.visit_none()
@@ -298,7 +310,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
-        let remaining = self.len();
+        let remaining = self.enter_list();
         visitor.visit_seq(Items {
             random: self.nested()?,
             remaining,
@@ -325,7 +337,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
-        let remaining = self.len();
+        let remaining = self.enter_list();
         self.name = "";
         visitor.visit_map(Items {
             random: self.nested()?,

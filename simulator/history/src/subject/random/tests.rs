@@ -280,3 +280,18 @@ fn a_client_prefers_the_latest_uuids_that_it_has_received_itself() {
     assert!(counts[0] == 0 && counts[2] > 0, "{counts:?}");
     assert!(counts[1] + counts[5] > 150, "{counts:?}");
 }
+
+#[test]
+fn only_collections_limit_how_deep_a_collection_has_contents() {
+    #[derive(Deserialize)]
+    struct Tree(Vec<Self>);
+
+    fn height(tree: &Tree) -> u32 {
+        let heights = tree.0.iter().map(|child| height(child) + 1);
+        heights.max().unwrap_or(0)
+    }
+
+    let trees: Vec<((((Tree,),),),)> = generate_many(Hints::default());
+    let heights = trees.iter().map(|((((tree,),),),)| height(tree));
+    assert_eq!(heights.max(), Some(NESTED_COLLECTIONS_MAX));
+}
