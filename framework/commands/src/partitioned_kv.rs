@@ -23,7 +23,7 @@ use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 
 const PARTITIONS: usize = 8;
-/// The store and each partition have tables of values, of deadlines by key, and of keys by deadline.
+/// The store, like each partition, has the values, the deadlines by key, and the keys by deadline.
 const TABLES: usize = 3;
 const TABLES_VERSION: u16 = 8;
 

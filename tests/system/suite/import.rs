@@ -96,7 +96,7 @@ impl Fixture {
         serde_json::from_slice(&fs::read(self.record_path()).unwrap()).unwrap()
     }
 
-    /// Imports the whole file, and then rewrites its record as if the process had been killed before
+    /// Imports the whole file, then rewrites its record as if the process had been killed before
     /// the only batch was acknowledged, `age_s` ago.
     fn import_without_acknowledgement(&self, age_s: u64) {
         self.import(&["add_all"]).good();

@@ -163,7 +163,7 @@ fn the_backups_of_earlier_builds_of_kv_with_partitions_are_restored() {
     assert_eq!(Up::start(&["--config", &config]).get("greeting"), "hello");
 }
 
-/// Returns the deadlines in a backup of `kv`, in log time, of the keys with `prefix` and two digits.
+/// Returns the deadlines (in log time) in a `kv` backup, for keys with `prefix` and two digits.
 fn deadlines(backup: &str, prefix: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let backups = Backup::list(&files(), Path::new(backup)).unwrap();
     let mut opened = backups.last().unwrap().read(&files()).unwrap();

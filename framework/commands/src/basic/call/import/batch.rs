@@ -79,21 +79,25 @@ impl<'a> Batcher<'a> {
         }
     }
 
-    /// Returns the next batch, without consuming its lines.
-    pub(super) fn next(&mut self, lines: &mut Lines) -> Result<Option<Batch>, Failure> {
+    /// Returns the batch after the next `skip` lines, without consuming any.
+    pub(super) fn next(
+        &mut self,
+        lines: &mut Lines,
+        skip: usize,
+    ) -> Result<Option<Batch>, Failure> {
         if !matches!(self.form, Form::Item { .. }) {
-            return self.encode(lines.peek_many(1)?);
+            return self.encode(lines.peek_many(skip, 1)?);
         }
 
         loop {
             let (mut count, mut text_len) = (0, 0);
-            while let Some(line) = lines.peek(count)?
+            while let Some(line) = lines.peek(skip + count)?
                 && (count == 0 || text_len + line.text.len() <= self.text_max)
             {
                 count += 1;
                 text_len += line.text.len();
             }
-            let Some(batch) = self.encode(lines.peek_many(count)?)? else {
+            let Some(batch) = self.encode(lines.peek_many(skip, count)?)? else {
                 return Ok(None);
             };
 
@@ -172,6 +176,8 @@ impl<'a> Batcher<'a> {
             .todo("Correct them, and run the command again.");
         };
 
+        // The parser has seen only this line.
+        let why = why.replace(" at line 1 column ", " at column ");
         let failure = Failure::new(format!("line {}: {why}", line.end.number));
         let may_be_other_format =
             line.text.trim_start().starts_with('[') || check_json(&line.text).is_err();
@@ -187,6 +193,6 @@ fn check_json(text: &str) -> Result<(), String> {
     // Unlike `from_str`, this isn't generic, so it's optimized although this crate isn't.
     match RawValue::from_string(text.to_owned()) {
         Ok(_) => Ok(()),
-        Err(error) => Err(format!("invalid JSON: {error}").replace(" line 1 ", " ")),
+        Err(error) => Err(format!("invalid JSON: {error}")),
     }
 }

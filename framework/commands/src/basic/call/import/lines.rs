@@ -1,4 +1,4 @@
-//! Streams the lines of a file, with a look-ahead of one batch.
+//! Streams the lines of a file, with a look-ahead of two batches.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -92,10 +92,10 @@ impl Lines {
         Ok(self.ahead.get(index))
     }
 
-    /// Returns the next `count` lines, or as many as the file has left.
-    pub(super) fn peek_many(&mut self, count: usize) -> Result<&[Line], Failure> {
-        self.peek(count.saturating_sub(1))?;
-        let ahead = self.ahead.make_contiguous();
+    /// Returns `count` lines from `index` on, or as many as the file has left.
+    pub(super) fn peek_many(&mut self, index: usize, count: usize) -> Result<&[Line], Failure> {
+        self.peek((index + count).saturating_sub(1))?;
+        let ahead = &self.ahead.make_contiguous()[index..];
         Ok(&ahead[..count.min(ahead.len())])
     }
 
@@ -135,7 +135,7 @@ impl Lines {
             self.read.offset += len;
 
             let text = text::decode(&self.buffer).map_err(|error| unreadable(error.into()))?;
-            let text = text.trim_end_matches(['\r', '\n']);
+            let text = text.lines().next().unwrap_or_default();
             if text.trim_ascii().is_empty() {
                 continue;
             }

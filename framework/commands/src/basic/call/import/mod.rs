@@ -12,8 +12,10 @@ mod record;
 mod sender;
 
 use std::io::{self, IsTerminal};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::thread;
 
 use bytes::Bytes;
 use hovercraft_core::{Class, ClusterId};
@@ -181,7 +183,7 @@ impl Import<'_> {
 
     fn send_all(&mut self) -> Result<(), Failure> {
         let sent = self.send_batches();
-        // While batches follow each other, saving the next one also records the last one's outcome.
+        // Unlike the earlier outcomes, the last one has no next batch to sync it.
         self.record_file.save(&self.record)?;
 
         let last = self.lines.consumed().number;
@@ -199,17 +201,28 @@ impl Import<'_> {
         let new_bar = || ProgressBar::new("importing", file_len);
         let mut bar = new_bar();
 
-        while let Some(batch) = self.next_batch()? {
+        let mut next = self.first_batch();
+        while let Some(batch) = next? {
             bar.set_position(self.lines.consumed().offset);
-            let sent = self
-                .sender
-                .send(&batch, &mut self.record, &self.record_file)?;
-            let result = match sent {
+            // Encoding a batch takes about half as long as executing it, so we do both at once.
+            let sent;
+            (sent, next) = thread::scope(|scope| {
+                let send = || {
+                    self.sender
+                        .send(&batch, &mut self.record, &self.record_file)
+                };
+                let sending = scope.spawn(send);
+                let next = self.batcher.next(&mut self.lines, batch.lines);
+                (sending.join(), next)
+            });
+
+            let result = match sent.unwrap_or_else(|panic| resume_unwind(panic))? {
                 Sent::Replied(reply) => self.result_of(&batch, &reply)?,
                 Sent::Failed(error)
                     if error.kind() == CallErrorKind::RequestTooLarge && batch.lines > 1 =>
                 {
                     self.batcher.shrink(&batch);
+                    next = self.batcher.next(&mut self.lines, 0);
                     continue;
                 }
                 Sent::Failed(error) if error.executed() == Executed::No => {
@@ -227,9 +240,8 @@ impl Import<'_> {
             self.record.done = batch.end.prefix;
             self.record.errors = 0;
             self.record.in_doubt = None;
+            self.record_file.write(&self.record)?;
             if let Some(result) = result {
-                // The output may block for longer than the batch could be repeated.
-                self.record_file.save(&self.record)?;
                 if io::stdout().is_terminal() {
                     bar = new_bar();
                 }
@@ -240,14 +252,14 @@ impl Import<'_> {
     }
 
     /// A batch in doubt has to be sent exactly as before.
-    fn next_batch(&mut self) -> Result<Option<Batch>, Failure> {
+    fn first_batch(&mut self) -> Result<Option<Batch>, Failure> {
         let Some(in_doubt) = self.record.in_doubt else {
-            return self.batcher.next(&mut self.lines);
+            return self.batcher.next(&mut self.lines, 0);
         };
 
         let first = self.lines.consumed().number + 1;
         let count = in_doubt.end.lines.saturating_sub(self.record.done.lines);
-        let lines = self.lines.peek_many(count as usize)?;
+        let lines = self.lines.peek_many(0, count as usize)?;
         if lines.last().map(|last| last.end.prefix) != Some(in_doubt.end) {
             return Err(Failure::new(format!(
                 "the file has changed within the {} from line {first} on, which may or may not \
@@ -306,7 +318,7 @@ impl Import<'_> {
         let settle = self.how_to_settle(batch);
         in_doubt(batch, why).todo(match time_left {
             Some(Ok(left)) => format!(
-                "If you run the command again within {} s, it can safely repeat the call.\n{settle}",
+                "If you run the command again within {} s, it safely repeats the call.\n{settle}",
                 left.as_secs()
             ),
             _ => settle,

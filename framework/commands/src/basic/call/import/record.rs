@@ -102,16 +102,24 @@ impl RecordFile {
     /// Returns once `record` would survive a power loss. An older one would send batches again
     /// whose keys may be forgotten, or name the wrong lines as in doubt.
     pub(super) fn save(&self, record: &Record) -> Result<(), Failure> {
-        let write = || {
-            let mut bytes = serde_json::to_vec(record)?;
-            bytes.resize(bytes.len().next_multiple_of(RECORD_LEN), b' ');
-            self.file.write_all_at(&bytes, 0)?;
-            self.file.sync_data()
-        };
-        write().map_err(|error| {
-            Failure::new(format!("cannot write {}: {error}", self.path.display()))
-                .todo("Run the command again once the file can be written.")
-        })
+        self.write(record)?;
+        self.file
+            .sync_data()
+            .map_err(|error| self.unwritable(&error))
+    }
+
+    /// Like [`save`](Self::save) without the sync. That is enough for an outcome, because losing it
+    /// only leaves its batch in doubt.
+    pub(super) fn write(&self, record: &Record) -> Result<(), Failure> {
+        let mut bytes = serde_json::to_vec(record).expect("a record has no maps");
+        bytes.resize(bytes.len().next_multiple_of(RECORD_LEN), b' ');
+        let written = self.file.write_all_at(&bytes, 0);
+        written.map_err(|error| self.unwritable(&error))
+    }
+
+    fn unwritable(&self, error: &io::Error) -> Failure {
+        Failure::new(format!("cannot write {}: {error}", self.path.display()))
+            .todo("Run the command again once the file can be written.")
     }
 }
 
