@@ -15,7 +15,7 @@ use hovercraft_core::applier::{
 };
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::log::tick_entry::TickEntry;
-use hovercraft_core::service::{AgreedClock, CLOCK_JUMP_MAX};
+use hovercraft_core::service::{AgreedClock, CLOCK_JUMP_MAX, is_alarm_timer};
 use hovercraft_core::{LogIndex, QueryContext, Skip, UnixTime};
 use r2p2::{Instant, invariant};
 
@@ -140,6 +140,9 @@ impl Calls {
             _ => TickEntry::default(),
         };
         self.correct_clock(&tick_entry, now);
+        if tick_entry.clock.is_some() {
+            self.wake_alarms(execution, now);
+        }
 
         let expired = calls.split_off(..before.len()).unwrap_or_default();
         invariant!(
@@ -201,6 +204,23 @@ impl Calls {
         if floor <= zero + now.since(Instant::ZERO) + CLOCK_JUMP_MAX {
             self.clock = AgreedClock { zero, floor };
         }
+    }
+
+    /// A correction of the clock makes the timers of alarms due. The model knows only the next
+    /// timer, so it takes the applier's word for whether there is one.
+    fn wake_alarms(&mut self, Execution { calls, applier, .. }: &Execution<'_>, now: Instant) {
+        let fired = calls
+            .iter()
+            .find_map(|recorded| match recorded.call.action {
+                Action::Timer(id) => Some((now, id)),
+                _ => None,
+            });
+        // The applier sees only which partition has a timer.
+        let is_partitioned = applier.settings().service.partitions() > 0;
+        let woken = fired
+            .or(applier.timers().iter().next())
+            .filter(|(at, id)| *at == now && (is_alarm_timer(*id) || is_partitioned));
+        self.next_timer = self.next_timer.into_iter().chain(woken).min();
     }
 
     fn acknowledge_events(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {

@@ -193,6 +193,7 @@ fn find_wrong_refusal(
     operations: &[Operation],
 ) -> Option<String> {
     let changes_interface = plan.changes_interface();
+    let needs_format_2 = plan.new_clients_need_format_2();
     let new = plan.new.version();
     let may_meet_other_interface = |operation: &Operation| {
         // A client's operations all wait for the same session to open, and share its refusal.
@@ -216,7 +217,10 @@ fn find_wrong_refusal(
             let is_justified = reason.starts_with(OVER_QUOTA)
                 || (reason.starts_with(REASON_EVICTED) && QuotaOperator::start(options).is_some())
                 || logs.iter().any(|log| log.has_refused(request))
-                || (changes_interface && may_meet_other_interface(operation));
+                || (changes_interface && may_meet_other_interface(operation))
+                || (needs_format_2
+                    && operation.age == Age::New
+                    && may_meet_other_interface(operation));
             if is_justified {
                 return None;
             }

@@ -145,6 +145,19 @@ impl Plan {
             .is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
     }
 
+    /// Returns whether the old version refuses new clients while it runs in format 1, as it does if
+    /// their messages have marked fields.
+    pub(crate) fn new_clients_need_format_2(&self) -> bool {
+        self.old.as_ref().is_some_and(|old| {
+            let active = old
+                .versions()
+                .own()
+                .with_format(hovercraft_core::Format::FIRST);
+            let client = self.new.versions().own().client_hello();
+            matches!(client.fit_of_session(&active), Fit::Foreign(_))
+        })
+    }
+
     pub(crate) fn formatters(&self, version: u32) -> Formatters {
         let texts = self.build_of(version).formatters;
         // Only the new binary can name the new variants.
