@@ -68,3 +68,11 @@ fn a_hold_expires_while_the_cluster_is_stopped() {
     shop.fire_timers();
     assert_eq!(shop.stock("tea"), Ok(Ok(1)));
 }
+
+#[test]
+fn many_holds_expire_together() {
+    let mut shop = shop_with_tea(300);
+    (0..300).for_each(|_| assert!(hold_tea(&mut shop).is_ok()));
+    shop.advance(Duration::from_secs(60));
+    assert!(shop.state().holds.is_empty());
+}

@@ -203,8 +203,9 @@ fn an_alarm_that_panics_blocks_no_other_and_the_audit_trail_names_each_one_that_
 
     let trail = log(&["--effects"]);
     let alarms = with_effect(&trail, "alarms");
-    let (failed, rung): (Vec<_>, Vec<_>) = alarms.iter().partition(|it| it["error"].is_string());
-    assert!(!failed.is_empty());
+    let is_failure = |it: &&Value| it["error"].is_string() || it["failed_alarm"].is_object();
+    let (failed, rung): (Vec<_>, Vec<_>) = alarms.iter().partition(is_failure);
+    assert!(failed.iter().any(|it| it["failed_alarm"]["key"][1] == 1));
     assert!(
         rung.iter().all(|it| it["alarms"][0].is_object()),
         "{rung:?}"

@@ -239,7 +239,7 @@ mod tests {
             .collect();
         // `demo` is hidden because there is no service.
         let expected = "Try: up kv lock call Develop: new sim bench record Run: node aggregator \
-                        gateway router http Operate: status top doctor cluster key Other: \
+                        gateway router http Operate: status top doctor data cluster key Other: \
                         completions manual help";
         assert_eq!(names.join(" "), expected, "{help}");
     }

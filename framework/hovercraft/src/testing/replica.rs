@@ -257,7 +257,10 @@ impl Replica {
     pub(super) fn fire_timers(&mut self) {
         let end = self.now();
         let mut overdue_rounds = 0;
-        while let Some(due) = self.next_timer().filter(|due| *due <= end) {
+        while let Some(due) = self
+            .next_timer()
+            .filter(|due| *due <= end || self.has_due_alarms())
+        {
             // The applier defers a timer that is already due when it's set by one nanosecond.
             if due == self.log_time() + Duration::from_nanos(1) {
                 overdue_rounds += 1;
@@ -277,6 +280,17 @@ impl Replica {
         if self.log_time() < end {
             self.append_timer_tick(end);
         }
+    }
+
+    /// Alarms ring in batches, and those that are left ask for the next nanosecond.
+    fn has_due_alarms(&self) -> bool {
+        let next = self.log_time() + Duration::from_nanos(1);
+        let mut due = self
+            .applier
+            .timers()
+            .iter()
+            .take_while(|(at, _)| *at <= next);
+        due.any(|(_, id)| hovercraft_core::service::is_alarm_timer(id))
     }
 
     fn append_timer_tick(&mut self, time: Instant) {

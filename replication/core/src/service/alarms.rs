@@ -13,7 +13,7 @@ use super::timers::{ALARM_TIMERS, retry_delay};
 use super::{Context, Message, QueryContext, UnixTime};
 use crate::mixing::mix;
 
-const BATCH_MAX: usize = 128;
+const BATCH_MAX: u8 = 128;
 
 const TIMER_KEY: u8 = 0;
 
@@ -50,8 +50,8 @@ const TIMER_KEY: u8 = 0;
 #[serde(bound = "K: Message + Ord")]
 pub struct Alarms<K> {
     alarms: Table<K, Alarm>,
-    /// The values say whether an alarm must ring alone, because a run that included it has failed.
-    queue: Table<(Turn, K), bool>,
+    /// The values say how many alarms may ring together. That shrinks each time that they fail.
+    queue: Table<(Turn, K), u8>,
     /// Our timer's id. A table rather than a plain field, so that it is rolled back with the others.
     timer: Table<u8, u64>,
 }
@@ -99,7 +99,7 @@ impl<K: Message + Ord + Clone> Alarms<K> {
         );
         self.cancel(key);
         let turn = Turn::Rings(at.as_nanos());
-        self.insert(key.to_owned(), Alarm { at, turn }, false);
+        self.insert(key.to_owned(), Alarm { at, turn }, BATCH_MAX);
         self.wake_by(at, context);
     }
 
@@ -132,8 +132,8 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     /// Call this for each of your `Alarms` in every call of `timer`, and pass it the timer's id. It
     /// returns nothing for the service's [own timers](super::is_alarm_timer).
     ///
-    /// If the call of `timer` panics, it is undone, and its alarms ring again one by one. An alarm
-    /// that still panics stays [due](Self::is_due), and is retried after 1 to 30 s.
+    /// If the call of `timer` panics, it is undone, and its alarms ring again in ever smaller
+    /// batches. An alarm that panics alone stays [due](Self::is_due), and is retried after 1 to 30 s.
     #[must_use = "these alarms don't ring again"]
     pub fn take_due<E>(&mut self, timer: u64, context: &mut Context<'_, E>) -> Vec<K> {
         let Some(own) = self.timer.get(&TIMER_KEY) else {
@@ -151,7 +151,13 @@ impl<K: Message + Ord + Clone> Alarms<K> {
             }
         } else if guard!("alarm-handler-panicked", timer == own + 1) {
             // A run that returns alarms may panic again, which would undo what we note here.
-            self.isolate(now);
+            if let Some((key, at)) = self.isolate(now) {
+                tracing::warn!(key, %at, "the handler of an alarm has panicked; it rings again later");
+                context
+                    .trail()
+                    .into_iter()
+                    .for_each(|it| it.name_failed_alarm(&key, at));
+            }
         } else if context.is_timer_pending(own) {
             return Vec::new();
         }
@@ -174,7 +180,7 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     }
 
     /// Iterates over the part of the queue with this kind of turn.
-    fn queued(&self, turn: fn(u64) -> Turn) -> impl Iterator<Item = ((Turn, K), bool)> {
+    fn queued(&self, turn: fn(u64) -> Turn) -> impl Iterator<Item = ((Turn, K), u8)> {
         let start = Bound::Included(encode_key(&turn(0)));
         let rows = self
             .queue
@@ -187,26 +193,31 @@ impl<K: Message + Ord + Clone> Alarms<K> {
         let mut due = self
             .queued(Turn::Rings)
             .take_while(|((turn, _), _)| turn.time() <= now);
-        let Some((first, is_alone)) = due.next() else {
+        let Some((first, limit)) = due.next() else {
             return (Vec::new(), false);
         };
-        let others = due.map_while(|(place, is_alone)| (!is_alone).then_some(place));
-        let others = others.take(if is_alone { 0 } else { BATCH_MAX - 1 });
-        let places = Vec::from_iter([first].into_iter().chain(others));
+        let others = due.map_while(|(place, its_limit)| (its_limit == limit).then_some(place));
+        let places = Vec::from_iter([first].into_iter().chain(others).take(limit.into()));
 
         let batch = places.into_iter().filter_map(|place| self.remove(place));
-        (batch.collect(), is_alone)
+        (batch.collect(), limit == 1)
     }
 
-    /// Deals with the alarms of a run that has panicked. Time only adds alarms behind those.
-    fn isolate(&mut self, now: UnixTime) {
+    /// Splits the alarms of a run that has panicked, or returns the key and time of the only one.
+    /// They are still at the head of the queue, because time only adds alarms behind them.
+    fn isolate(&mut self, now: UnixTime) -> Option<(String, UnixTime)> {
         let (batch, was_alone) = self.take_batch(now);
+        // Each failure costs a rollback, and each batch a log entry. This keeps both few.
+        let limit = batch.len().isqrt() as u8;
+        let mut culprit = None;
         for (key, mut alarm) in batch {
             if was_alone {
                 alarm.turn = Turn::SetAside((now + retry_delay(now.since(alarm.at))).as_nanos());
+                culprit = Some((to_json(&key).unwrap_or_default(), alarm.at));
             }
-            self.insert(key, alarm, true);
+            self.insert(key, alarm, limit);
         }
+        culprit
     }
 
     fn rejoin_one(&mut self, now: UnixTime) {
@@ -215,7 +226,7 @@ impl<K: Message + Ord + Clone> Alarms<K> {
             && let Some((key, alarm)) = self.remove(place)
         {
             let turn = Turn::Rings(now.as_nanos());
-            self.insert(key, Alarm { turn, ..alarm }, true);
+            self.insert(key, Alarm { turn, ..alarm }, 1);
         }
     }
 
@@ -246,9 +257,9 @@ impl<K: Message + Ord + Clone> Alarms<K> {
         }
     }
 
-    fn insert(&mut self, key: K, alarm: Alarm, is_alone: bool) {
+    fn insert(&mut self, key: K, alarm: Alarm, batch_max: u8) {
         self.alarms.put(&key, &alarm);
-        self.queue.put(&(alarm.turn, key), &is_alone);
+        self.queue.put(&(alarm.turn, key), &batch_max);
     }
 
     /// Returns the number of alarms.
@@ -402,7 +413,7 @@ mod tests {
         (0..1000).for_each(|key| service.set(0, key, SECOND));
         service.run_for(2 * SECOND, |_| false);
         assert!(service.rung.iter().map(|(key, _)| *key).eq(0..1000));
-        assert_eq!(service.runs, 1000_usize.div_ceil(BATCH_MAX));
+        assert_eq!(service.runs, 1000_usize.div_ceil(BATCH_MAX.into()));
     }
 
     #[test]
@@ -426,6 +437,15 @@ mod tests {
 
         service.run_for(31 * SECOND, |_| false);
         assert_eq!(service.rung.len(), 100);
+    }
+
+    #[test]
+    fn an_alarm_that_panics_is_found_in_a_few_runs() {
+        let mut service = Service::default();
+        (0..128).for_each(|key| service.set(0, key, SECOND));
+        service.run_for(SECOND + SECOND / 2, |key| *key == 70);
+        assert_eq!(service.rung.len(), 127);
+        assert!(service.runs <= 30, "{}", service.runs);
     }
 
     #[test]

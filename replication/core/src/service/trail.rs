@@ -24,6 +24,8 @@ pub struct Callback {
     pub has_failed: bool,
     /// The key as JSON, and the time, of each alarm that it has taken.
     pub alarms: Vec<(String, UnixTime)>,
+    /// The alarm that it has found to be the cause of the last failure.
+    pub failed_alarm: Option<(String, UnixTime)>,
     /// The events that it has sent.
     pub events: Vec<(ClientId, Bytes)>,
     /// Where those are among the entry's events.
@@ -48,6 +50,7 @@ impl Trail {
             trigger,
             has_failed: true,
             alarms: Vec::new(),
+            failed_alarm: None,
             events: Vec::new(),
             positions: events.len()..events.len(),
         });
@@ -71,6 +74,13 @@ impl Trail {
     pub(super) fn name_alarms(&mut self, alarms: Vec<(String, UnixTime)>) {
         if let Some(callback) = self.callbacks.last_mut() {
             callback.alarms = alarms;
+        }
+    }
+
+    /// A run that has failed isn't executed again in a replay, so the next one names the alarm.
+    pub(super) fn name_failed_alarm(&mut self, key: &str, at: UnixTime) {
+        if let Some(callback) = self.callbacks.last_mut() {
+            callback.failed_alarm = Some((key.to_owned(), at));
         }
     }
 

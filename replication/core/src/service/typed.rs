@@ -198,7 +198,12 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// A timer fires once, never early, and in the same order on all nodes. Requests may run while
     /// it is overdue, so compare the deadline wherever it has to be exact.
     fn timer(&mut self, id: u64, context: &mut Context<'_, Self::Event>) {
-        let _ = (id, context);
+        let _ = context;
+        // A panic keeps the timer pending, so the alarms ring once the service is fixed.
+        assert!(
+            !super::is_alarm_timer(id),
+            "the service has alarms, but no `timer` that calls their `take_due`"
+        );
     }
 
     /// Called when a client opens a session. From then on, it can receive events.

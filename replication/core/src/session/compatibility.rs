@@ -42,7 +42,7 @@ enum Verdict {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Change {
+pub(crate) enum Change {
     Same,
     /// Variants or marked fields were added.
     Extended,
@@ -55,7 +55,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    pub(super) fn between(previous: &Descriptor, new: &Descriptor) -> Self {
+    pub(crate) fn between(previous: &Descriptor, new: &Descriptor) -> Self {
         let client = previous.client_hello();
         match client.fit(new) {
             _ if client == new.client_hello() => Self::Same,
@@ -104,7 +104,7 @@ impl Compatibility {
 
     /// The compatibility after an upgrade to `new`, or `None` if the fingerprint isn't enough to
     /// tell and the client must open a new session.
-    pub(super) fn after_upgrade(
+    pub(crate) fn after_upgrade(
         self,
         change: Change,
         [previous, new]: [&Descriptor; 2],

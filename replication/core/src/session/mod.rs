@@ -6,7 +6,7 @@
 
 mod admission;
 mod cache;
-mod compatibility;
+pub(crate) mod compatibility;
 mod custom_expiries;
 pub(crate) mod fields;
 mod owners;

@@ -68,7 +68,7 @@ impl<'a> Data<'a> {
         };
         let root = root.ok_or("the type of the partitions is unknown")?;
 
-        let (paths, identity) = (TablePaths::new(schema), Mapping::default());
+        let (paths, identity) = (TablePaths::new(schema).with_keys(), Mapping::default());
         let mut data = Self::default();
         let mut states = Vec::new();
         for (number, state) in service.partition_states().enumerate() {

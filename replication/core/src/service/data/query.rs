@@ -139,7 +139,8 @@ impl NamedTable<'_> {
             bytes += row.json().len();
             if bytes > bytes_max && rows_before_key == 0 {
                 return Err(format!(
-                    "a row has more than {bytes_max} bytes as JSON; use `data export`"
+                    "the row with the key {} has more than {bytes_max} bytes as JSON; use `data export`",
+                    row.key_json()
                 ));
             }
             if bytes > bytes_max || rows_before_key >= query.limit.min(ROWS_MAX) as usize {

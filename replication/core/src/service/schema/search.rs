@@ -10,6 +10,7 @@ pub(crate) struct TablePaths<'a> {
     schema: &'a Schema,
     /// Indexed by [`ShapeId`].
     may_have_table: Vec<bool>,
+    keeps_keys: bool,
 }
 
 impl<'a> TablePaths<'a> {
@@ -30,6 +31,15 @@ impl<'a> TablePaths<'a> {
         Self {
             schema,
             may_have_table,
+            keeps_keys: false,
+        }
+    }
+
+    /// Also keeps the keys that tell the tables in a map apart.
+    pub(crate) fn with_keys(self) -> Self {
+        Self {
+            keeps_keys: true,
+            ..self
         }
     }
 
@@ -65,13 +75,17 @@ pub(super) trait Filter: Copy {
         })
     }
 
-    /// Keys are kept, because they tell the tables in a map apart.
+    /// Whether to keep the whole key of each entry that is visited.
+    fn keeps_keys(self) -> bool;
+
     fn key_and_value(self) -> [Self; 2] {
-        let value = self.descend(|shape| match shape {
-            Shape::Map(_, value) => Some(*value),
-            _ => None,
-        });
-        [self.descend(|_| None), value]
+        [0, 1].map(|position: usize| {
+            self.descend(|shape| match shape {
+                Shape::Map(..) if position == 0 && self.keeps_keys() => None,
+                Shape::Map(key, value) => Some([*key, *value][position]),
+                _ => None,
+            })
+        })
     }
 
     /// Descends into one of the `len` fields of a struct or tuple.
@@ -113,6 +127,10 @@ impl Filter for Search<'_> {
         matches!(self, Self::Everything)
     }
 
+    fn keeps_keys(self) -> bool {
+        matches!(self, Self::Parts(paths, _) if paths.keeps_keys)
+    }
+
     fn descend(self, select: impl FnOnce(&Shape) -> Option<ShapeId>) -> Self {
         let Self::Parts(paths, shape) = self else {
             return self;
@@ -131,6 +149,10 @@ impl Filter for Unfiltered {
     }
 
     fn keeps_everything(self) -> bool {
+        true
+    }
+
+    fn keeps_keys(self) -> bool {
         true
     }
 

@@ -153,7 +153,8 @@ impl Descriptor {
         self.version
     }
 
-    pub(in crate::service) fn partitions(&self) -> usize {
+    #[doc(hidden)]
+    pub fn partitions(&self) -> usize {
         self.partitions
     }
 

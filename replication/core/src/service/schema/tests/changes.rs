@@ -158,7 +158,7 @@ fn each_incompatible_change_is_named_with_its_remedy() {
         "in `Request::Take`, `()` has become `u8`");
     refused!(Message,
         { Add { name: String, count: u32, #[serde(default)] at: u8 }, Take, Drop(u64) },
-        "the field `Request::Add::at` is new, and requests");
+        "the field `Request::Add::at` is new; mark it with the version that adds it");
     refused!(State, { Add { name: String, count: u32, at: u8 }, Take, Drop(u64) },
         "the new field `Request::Add::at` has no default");
     refused!(State, { Add { count: u32, name: String }, Take, Drop(u64) },
