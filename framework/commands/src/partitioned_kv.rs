@@ -83,7 +83,7 @@ fn remove_partitions(settings: &mut Settings) {
 struct State {
     /// The tables of partition 0, then those of partition 1, and so on.
     tables: Vec<Rows>,
-    /// What follows the tables, already converted.
+    /// The data after the tables, already converted.
     rest: Vec<u8>,
 }
 

@@ -79,7 +79,7 @@
 //! | Your first service | `docs/guide/tutorial.md` | [`#[service]`](macro@service) |
 //! | Methods and errors | `docs/guide/services.md` | [`Context`] |
 //! | Clients | `docs/guide/clients.md` | [`client`], [`methods`] |
-//! | Timers, alarms, events and sessions | `docs/guide/timers.md` | [`Context`] |
+//! | Timers, alarms, events and sessions | `docs/guide/timers.md` | [`Context`], [`Alarms`] |
 //! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |

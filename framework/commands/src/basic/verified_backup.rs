@@ -139,7 +139,8 @@ impl VerifiedBackup {
                 .unwrap_or_else(PoisonError::into_inner)
                 .take()
         };
-        let (flag, remove_on_signal) = (Arc::clone(&stop), remove.clone());
+        let flag = Arc::clone(&stop);
+        let remove_on_signal = remove.clone();
         StopSignals::listen()?.forward(move || {
             flag.store(true, Ordering::Relaxed);
             // The copying never looks at the flag.

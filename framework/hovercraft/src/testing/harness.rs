@@ -223,8 +223,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.peek(Replica::wall_clock)
     }
 
-    /// Moves the wall clock forward or back. As on a node, this affects [alarms](crate::Alarms), but
-    /// not timers. Moving it forward is what a stop of all nodes looks like to the service.
+    /// Moves the wall clock forward or back. As on a node, this affects [alarms](crate::Alarms),
+    /// but not timers. Moving it forward is what a stop of all nodes looks like to the service.
     ///
     /// # Panics
     /// Panics unless `time`, minus the time elapsed in the test, is between 1970 and 2262.

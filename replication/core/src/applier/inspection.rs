@@ -11,8 +11,8 @@ use crate::service::data::{Data, DataQuery, DataReport, Detail};
 use crate::service::trail::Trail;
 use crate::service::{Caller, DESCRIPTOR_LEN_MAX};
 
-/// Every operator can receive a reply as large as a descriptor. This leaves room for the framing of
-/// 1,000 rows, and for the next key.
+/// Every operator can receive a reply as large as a descriptor. This leaves space for the framing
+/// of 1,000 rows, and for the next key.
 const ROW_BYTES_MAX: usize = DESCRIPTOR_LEN_MAX - (8 << 10);
 
 /// A query for data, and how to address its reply.

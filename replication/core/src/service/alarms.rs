@@ -52,7 +52,8 @@ pub struct Alarms<K> {
     alarms: Table<K, Alarm>,
     /// The values say how many alarms may ring together. That shrinks each time that they fail.
     queue: Table<(Turn, K), u8>,
-    /// Our timer's id. A table rather than a plain field, so that it is rolled back with the others.
+    /// Our timer's id. A table rather than a plain field, so that it is rolled back with the
+    /// others.
     timer: Table<u8, u64>,
 }
 
@@ -133,7 +134,8 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     /// returns nothing for the service's [own timers](super::is_alarm_timer).
     ///
     /// If the call of `timer` panics, it is undone, and its alarms ring again in ever smaller
-    /// batches. An alarm that panics alone stays [due](Self::is_due), and is retried after 1 to 30 s.
+    /// batches. An alarm that panics alone stays [due](Self::is_due), and is retried after 1 to 30
+    /// s.
     #[must_use = "these alarms don't ring again"]
     pub fn take_due<E>(&mut self, timer: u64, context: &mut Context<'_, E>) -> Vec<K> {
         let Some(own) = self.timer.get(&TIMER_KEY) else {
@@ -152,7 +154,7 @@ impl<K: Message + Ord + Clone> Alarms<K> {
         } else if guard!("alarm-handler-panicked", timer == own + 1) {
             // A run that returns alarms may panic again, which would undo what we note here.
             if let Some((key, at)) = self.isolate(now) {
-                tracing::warn!(key, %at, "the handler of an alarm has panicked; it rings again later");
+                tracing::warn!(key, %at, "an alarm has panicked, and rings again later");
                 context
                     .trail()
                     .into_iter()
@@ -237,7 +239,8 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     }
 
     /// Makes the timer fire by the time of day `at`. It never moves back, or steady writes would
-    /// keep it from firing. If the clock jumps ahead, as after an outage, the applier fires it early.
+    /// keep it from firing. If the clock jumps ahead, as after an outage, the applier fires it
+    /// early.
     fn wake_by<E>(&mut self, at: UnixTime, context: &mut Context<'_, E>) {
         let timer = self.timer.get(&TIMER_KEY).unwrap_or_else(|| {
             let timer = unused_timer(context);

@@ -19,7 +19,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 const ALARM_RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// Each [`Alarms`](super::Alarms) has a timer with an even id in this range. If a run of it has
-/// panicked, the service gets the next id instead. It can't note that itself, as the run was undone.
+/// panicked, the service gets the next id instead. It can't note that itself, as the run was
+/// undone.
 pub(super) const ALARM_TIMERS: RangeInclusive<u64> =
     u64::from_be_bytes(*b"\xffalrm\0\0\0")..=u64::from_be_bytes(*b"\xffalrm\xff\xff\xff");
 
@@ -29,7 +30,7 @@ pub fn is_alarm_timer(id: u64) -> bool {
     ALARM_TIMERS.contains(&id)
 }
 
-/// Whatever has panicked waits as long as it is overdue, within bounds.
+/// A timer or alarm that has panicked waits as long as it is overdue, within bounds.
 pub(super) fn retry_delay(overdue: Duration) -> Duration {
     overdue.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)
 }

@@ -1,4 +1,4 @@
-//! What callbacks have done, which only a replay for `cluster log --effects` records.
+//! A record of callbacks and events, which only a replay for `cluster log --effects` keeps.
 
 use std::ops::Range;
 

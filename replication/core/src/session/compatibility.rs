@@ -42,7 +42,7 @@ enum Verdict {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Change {
+pub(super) enum Change {
     Same,
     /// Variants or marked fields were added.
     Extended,
@@ -55,7 +55,7 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    pub(crate) fn between(previous: &Descriptor, new: &Descriptor) -> Self {
+    pub(super) fn between(previous: &Descriptor, new: &Descriptor) -> Self {
         let client = previous.client_hello();
         match client.fit(new) {
             _ if client == new.client_hello() => Self::Same,
@@ -104,7 +104,7 @@ impl Compatibility {
 
     /// The compatibility after an upgrade to `new`, or `None` if the fingerprint isn't enough to
     /// tell and the client must open a new session.
-    pub(crate) fn after_upgrade(
+    pub(super) fn after_upgrade(
         self,
         change: Change,
         [previous, new]: [&Descriptor; 2],
@@ -189,5 +189,84 @@ impl Compatibility {
             fingerprint: from.u64()?,
             reads_trailers: flags & READS_TRAILERS != 0,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::marker::PhantomData;
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::Format;
+    use crate::service::{
+        Class, Context, Message, QueryContext, Service, Since, StateMachine, Typed,
+    };
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(bound = "")]
+    struct Sender<E>(PhantomData<fn(E)>);
+
+    impl<E: Message> Service for Sender<E> {
+        type Request = ();
+        type Reply = ();
+        type Event = E;
+        const VERSION: u32 = 3;
+
+        fn classify((): &()) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, (): (), _: &mut Context<'_, E>) {}
+
+        fn query(&self, (): (), _: &QueryContext) {}
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum First {
+        Sold {},
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Second {
+        Sold {},
+        Returned,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Third {
+        Sold {
+            #[serde(default, with = "Since::<3>")]
+            fee: u8,
+        },
+        Returned,
+    }
+
+    fn with_events<E: Message>() -> Descriptor {
+        Descriptor::clone(Typed::<Sender<E>>::versions("shop").unwrap().own())
+    }
+
+    #[test]
+    fn the_first_trailer_ends_only_the_sessions_of_release_0_1() {
+        let (first, third) = (&with_events::<First>(), &with_events::<Third>());
+        let survives = |hello: ClientHello, opened_in: &Descriptor, previous: &Descriptor| {
+            let (session, _) = Compatibility::from_client_hello(&hello.emit(), opened_in);
+            let after = session.after_upgrade(Change::between(previous, third), [previous, third]);
+            after.is_some_and(Compatibility::is_compatible)
+        };
+        for active in [first, &first.with_format(Format::FIRST)] {
+            assert!(survives(first.client_hello(), active, active));
+            assert!(!survives(
+                ClientHello::of_release_0_1(first),
+                active,
+                active
+            ));
+        }
+        assert!(survives(
+            first.client_hello(),
+            first,
+            &with_events::<Second>()
+        ));
     }
 }

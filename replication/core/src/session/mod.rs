@@ -6,7 +6,7 @@
 
 mod admission;
 mod cache;
-pub(crate) mod compatibility;
+mod compatibility;
 mod custom_expiries;
 pub(crate) mod fields;
 mod owners;

@@ -82,7 +82,7 @@ impl Label {
     }
 }
 
-/// What a [`Label`] suggests.
+/// The kind of value that a [`Label`] suggests.
 #[derive(Clone, Debug)]
 pub(super) struct Meaning {
     field: &'static str,

@@ -42,7 +42,7 @@ const BYTE_STRING_LENS: [usize; 7] = [4, 8, 12, 16, 20, 32, 64];
 /// After this many rejections, a part gets the large numbers, the samples and the other sizes.
 const ORDINARY_ATTEMPTS: usize = 12;
 
-/// What a client knows that makes its random requests more likely to succeed.
+/// A client's knowledge, which makes its random requests more likely to succeed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Hints<'a> {
     /// The keys of all clients.

@@ -127,7 +127,8 @@ fn report(args: &Args, applier: &Applier, directory: &Path, (tables, rows): (u64
     }
 
     say(format_args!(
-        "exported {} with {} row{} to {}: version {version} of the service, up to log entry {index}",
+        "exported {} with {} row{} to {}: version {version} of the service, up to log entry \
+         {index}",
         pluralize(tables, "table"),
         group_digits(rows),
         if rows == 1 { "" } else { "s" },
@@ -135,7 +136,8 @@ fn report(args: &Args, applier: &Applier, directory: &Path, (tables, rows): (u64
     ));
     if shown_as != version {
         say(format_args!(
-            "this binary has version {shown_as}, so fields that were added since have their defaults"
+            "this binary has version {shown_as}, so fields that were added since have their \
+             defaults"
         ));
     }
 }

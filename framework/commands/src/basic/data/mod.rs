@@ -67,7 +67,12 @@ enum Action {
         #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
         to: Option<String>,
         /// Stop after this many rows.
-        #[arg(long, value_name = "ROWS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(
+            long,
+            value_name = "ROWS",
+            default_value_t = 100,
+            value_parser = clap::value_parser!(u64).range(1..)
+        )]
         limit: u64,
     },
     /// Write one consistent state to a new directory, as JSON Lines.

@@ -29,7 +29,7 @@ pub(crate) enum Malformed {
     #[error("they have fields of a later version that are out of order, unknown or too long")]
     Section,
     /// A marked field has no section. The struct around it catches this, and uses the default.
-    #[error("they lack a field that has no default")]
+    #[error("they are missing a field that has no default")]
     Absent,
 }
 

@@ -6,9 +6,9 @@
 //! idempotency key comes last, and can't be mistaken for a section because it is never empty. See
 //! docs/internals/protocol/upgrades.md#fields-in-messages.
 //!
-//! A field inside another one of the same or a later version stays there, because whoever skips the
-//! outer field never looks for the inner one. A stored value counts as being inside the last
-//! possible version, so all of its fields stay in place.
+//! A field inside another one of the same or a later version stays there, because a reader that
+//! skips the outer field never looks for the inner one. A stored value counts as being inside the
+//! last possible version, so all of its fields stay in place.
 
 use std::collections::BTreeMap;
 
@@ -88,7 +88,7 @@ struct Section<'de> {
     is_known: bool,
 }
 
-/// What [`Trailer::leave`] has to undo.
+/// The state that [`Trailer::leave`] restores.
 #[must_use]
 pub(crate) struct Entered {
     section: Option<usize>,

@@ -1,8 +1,8 @@
 //! Shows a service's state as JSON, for the `data` command.
 //!
 //! We use the binary's own types rather than the stored schemas, which know a `Uuid` only as
-//! sixteen numbers. Tables are named after the fields that lead to them. Those that differ only in a
-//! partition, a list index or a map key have the same name, and count as parts of one table.
+//! sixteen numbers. Tables are named after the fields that lead to them. Those that differ only in
+//! a partition, a list index or a map key have the same name, and count as parts of one table.
 
 mod query;
 mod rows;

@@ -139,7 +139,8 @@ impl NamedTable<'_> {
             bytes += row.json().len();
             if bytes > bytes_max && rows_before_key == 0 {
                 return Err(format!(
-                    "the row with the key {} has more than {bytes_max} bytes as JSON; use `data export`",
+                    "the row with the key {} has more than {bytes_max} bytes as JSON; use \
+                     `data export`",
                     row.key_json()
                 ));
             }

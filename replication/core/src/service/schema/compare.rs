@@ -80,8 +80,8 @@ pub(crate) enum SchemaMismatch {
     )]
     NewMessageField { path: String },
     #[error(
-        "the field `{path}` is new, but its mark names version {version}; change `Since::<{version}>` \
-         to the version that adds it"
+        "the field `{path}` is new, but its mark names version {version}; change \
+         `Since::<{version}>` to the version that adds it"
     )]
     EarlyMark { path: String, version: u32 },
     #[error(

@@ -2,8 +2,9 @@
 //!
 //! We find the tables by serializing the state. During [`collect`], each table adds itself to a
 //! list, and serializes as its index in that list. During [`provide`], deserializing an index takes
-//! the table from such a list. During [`lend`], each table adds a handle that shows its rows. At any
-//! other time, a table serializes as a plain map. The list is thread-local because serde can't pass arguments down.
+//! the table from such a list. During [`lend`], each table adds a handle that shows its rows. At
+//! any other time, a table serializes as a plain map. The list is thread-local because serde can't
+//! pass arguments down.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;

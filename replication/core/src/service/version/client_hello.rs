@@ -24,7 +24,8 @@ pub struct ClientHello {
 pub enum Fit {
     /// The active version knows every request, reply and event that the client does.
     Covered,
-    /// The client knows extra variants or marked fields, but all other values mean the same to both.
+    /// The client knows extra variants or marked fields, but all other values mean the same to
+    /// both.
     Ahead,
     /// The same bytes may mean something else to the service. Holds the first difference.
     Foreign(String),

@@ -215,34 +215,3 @@ fn a_client_without_events_takes_none_for_a_unit() {
     let event = Bytes::from_static(&[0, 2, 0]);
     assert!(<Echo<First, 1> as crate::service::Interface>::decode_event(event).is_err());
 }
-
-#[test]
-fn the_first_trailer_ends_only_the_sessions_of_release_0_1() {
-    use crate::session::compatibility::{Change, Compatibility};
-
-    let (first, third) = (&active::<First, 1>(), &active::<Third, 3>());
-    let survives = |hello: ClientHello, opened_in: &Descriptor, previous: &Descriptor| {
-        let (session, _) = Compatibility::from_client_hello(&hello.emit(), opened_in);
-        let after = session.after_upgrade(Change::between(previous, third), [previous, third]);
-        after.is_some_and(Compatibility::is_compatible)
-    };
-    for opened_in in [first, &first.with_format(Format::FIRST)] {
-        assert!(survives(first.client_hello(), opened_in, opened_in));
-        assert!(!survives(
-            ClientHello::of_release_0_1(first),
-            opened_in,
-            opened_in
-        ));
-    }
-
-    // The fingerprint doesn't identify a client of an even earlier version.
-    #[derive(Serialize, Deserialize)]
-    struct Renamed {
-        price: u8,
-    }
-    assert!(survives(
-        first.client_hello(),
-        first,
-        &active::<Renamed, 2>()
-    ));
-}

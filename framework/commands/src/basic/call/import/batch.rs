@@ -35,7 +35,7 @@ impl fmt::Display for Batch {
     }
 }
 
-/// What a line stands for.
+/// The meaning of a line.
 enum Form<'a> {
     Request,
     Arguments(&'a JsonMethod),

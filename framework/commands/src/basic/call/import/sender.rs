@@ -28,7 +28,7 @@ const KEY_MARGIN: Duration = Duration::from_secs(5);
 const OUTAGE_MAX: Duration = KEY_LIFETIME_MIN;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// What became of a batch.
+/// The outcome of a batch.
 pub(super) enum Sent {
     Replied(Bytes),
     /// The call failed, and [`CallError::executed`] holds for all tries.
