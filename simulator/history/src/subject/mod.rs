@@ -13,7 +13,8 @@ mod value;
 
 use bytes::Bytes;
 use hovercraft_core::service::{
-    Bytewise, IntoStateMachine, Message, Method, Typed, Valuewise, decode_sent, encode_request,
+    Bytewise, IntoStateMachine, Message, Method, Typed, Valuewise, decode_request, decode_sent,
+    encode_request,
 };
 use hovercraft_core::{Service, StateMachine};
 use rand::RngExt;
@@ -117,7 +118,7 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn decode_request(bytes: &Bytes) -> Option<<S as Service>::Request> {
-        decode_sent(bytes).ok()
+        decode_request(bytes).map(|(request, _key)| request)
     }
 
     fn decode_reply(bytes: &Bytes) -> Option<<S as Service>::Reply> {

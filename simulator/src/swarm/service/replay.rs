@@ -5,7 +5,7 @@
 //! each call in the cluster.
 
 use hovercraft_core::service::audit::audited;
-use hovercraft_core::service::{Effects, Machine};
+use hovercraft_core::service::{Effects, Machine, is_alarm_timer};
 use hovercraft_core::table::copy_state;
 use hovercraft_core::{Context, LogIndex, Reply};
 use r2p2::Instant;
@@ -219,6 +219,11 @@ fn replay_from(
         let Some(state) = log.states.get(&at) else {
             continue;
         };
+
+        // A correction of the clock moves these timers without a call, which a copy can't repeat.
+        for (at, id) in state.timers.iter().filter(|(_, id)| is_alarm_timer(*id)) {
+            _ = copy.effects.timers.set(id, at);
+        }
 
         if let Some(rng) = &mut restores
             && rng.random_bool(RESTORE_PROBABILITY)
