@@ -1,3 +1,4 @@
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -13,6 +14,9 @@ use crate::storage::StorageError;
 
 const BATCH_BYTES: usize = 8 << 20;
 
+/// About what a row of a batch takes besides its key and value, here and in the engine.
+const ROW_OVERHEAD: usize = 144;
+
 /// An import in progress. Until [`finish`](Self::finish) commits a checkpoint, a restart ignores
 /// the file and dropping the import removes it.
 pub(super) struct Import {
@@ -21,16 +25,17 @@ pub(super) struct Import {
     tables_left: Option<u32>,
     tables: Vec<StoredTable>,
     rows_left: u64,
-    last_key: Option<Bytes>,
+    last_key: Option<Vec<u8>>,
     batch: Vec<Row>,
-    batch_bytes: usize,
+    /// The keys and values of `batch`. Allocating each of them took a third of an import's time.
+    batch_bytes: Vec<u8>,
     trailing_state: PieceWriter,
 }
 
 struct Row {
     table: TableId,
-    key: Bytes,
-    value: Bytes,
+    key: Range<usize>,
+    value: Range<usize>,
 }
 
 impl Import {
@@ -43,7 +48,7 @@ impl Import {
             rows_left: 0,
             last_key: None,
             batch: Vec::new(),
-            batch_bytes: 0,
+            batch_bytes: Vec::new(),
             trailing_state: PieceWriter::default(),
         }
     }
@@ -52,7 +57,8 @@ impl Import {
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.unparsed.extend_from_slice(bytes);
         while self.parse_item()? {
-            if self.batch_bytes >= BATCH_BYTES {
+            // Count the per-row overhead too, so that tiny rows also fill a batch.
+            if self.batch_bytes.len() + self.batch.len() * ROW_OVERHEAD >= BATCH_BYTES {
                 self.flush()?;
             }
         }
@@ -102,20 +108,20 @@ impl Import {
             let Some((key, value)) = stream::parse_row(&mut rest) else {
                 return Ok(false);
             };
-            let key = Bytes::copy_from_slice(key);
-            let value = Bytes::copy_from_slice(value);
-
-            let previous = self.last_key.replace(key.clone());
-            if previous.is_some_and(|previous| previous >= key) {
+            if self.last_key.as_deref().is_some_and(|last| last >= key) {
                 return Err(StorageError::Damaged(
                     "the keys of a table are not in order".to_owned(),
                 ));
             }
+            key.clone_into(self.last_key.get_or_insert_default());
 
-            table.totals.add(&key, &value);
+            table.totals.add(key, value);
             self.rows_left -= 1;
-            // Count the per-row overhead too, so that tiny rows also fill a batch.
-            self.batch_bytes += key.len() + value.len() + 2 * size_of::<Row>();
+            let [key, value] = [key, value].map(|bytes| {
+                let start = self.batch_bytes.len();
+                self.batch_bytes.extend_from_slice(bytes);
+                start..self.batch_bytes.len()
+            });
             self.batch.push(Row {
                 table: table.id,
                 key,
@@ -142,13 +148,14 @@ impl Import {
 
     fn flush(&mut self) -> Result<(), StorageError> {
         let rows = std::mem::take(&mut self.batch);
-        self.batch_bytes = 0;
+        let bytes = std::mem::take(&mut self.batch_bytes);
 
         self.file.engine().commit(&mut |batch| {
             for rows in rows.chunk_by(|a, b| a.table == b.table) {
-                let mut changes = rows
-                    .iter()
-                    .map(|row| (row.key.to_vec(), Some(row.value.clone())));
+                let mut changes = rows.iter().map(|row| {
+                    let value = Bytes::copy_from_slice(&bytes[row.value.clone()]);
+                    (bytes[row.key.clone()].to_vec(), Some(value))
+                });
                 batch.write(rows[0].table, &mut changes)?;
             }
             Ok(())
