@@ -77,7 +77,6 @@ pub struct LoadArgs {
     /// Time after which an unanswered operation fails, in seconds.
     #[arg(
         long,
-        alias = "give-up",
         value_name = "SECONDS",
         value_parser = super::parse_seconds,
         default_value = "2",

@@ -46,8 +46,7 @@ impl ConfigError {
             Problem::Untrusted(_) => ConfigErrorKind::Untrusted,
             Problem::Syntax(_) | Problem::Value { .. } => ConfigErrorKind::Syntax,
             Problem::UnknownKey { .. }
-            | Problem::MisspelledSection(_)
-            | Problem::RemovedKeys(_) => ConfigErrorKind::UnknownKey,
+            | Problem::MisspelledSection(_) => ConfigErrorKind::UnknownKey,
             // No name server can repair these.
             Problem::Discovery(DiscoveryError::LookUp(
                 LookUpError::NoPort(_) | LookUpError::BareIpv6(_) | LookUpError::InvalidPort(_),
@@ -111,8 +110,6 @@ pub(crate) enum Problem {
     },
     #[error("unknown table `{0}` (did you mean `hovercraft`?)")]
     MisspelledSection(String),
-    #[error("{}", removed_keys_message(.0))]
-    RemovedKeys(Vec<String>),
     #[error(
         "aggregator.address is the loopback address {address}, which the node at {peers} cannot \
          reach; use the aggregator's address on the nodes' network, or set mode = \"hovercraft\" \
@@ -286,23 +283,4 @@ fn without_rust_type(message: &str) -> Option<String> {
         _ => "an integer",
     };
     Some(format!("{found}, expected {expected}"))
-}
-
-fn removed_keys_message(keys: &[String]) -> String {
-    let mut text = match keys {
-        [key] => format!("the key `{key}` was removed; delete its line"),
-        _ => format!(
-            "the keys `{}` were removed; delete their lines",
-            keys.join("`, `")
-        ),
-    };
-
-    let has = |name: &str| keys.iter().any(|key| key == name);
-    if has("snapshots") {
-        text += ". `snapshots` is a section: delete all lines below `[snapshots]` too";
-    }
-    if has("limits.snapshot_entries") {
-        text += ". Snapshots are now triggered by `limits.snapshot_bytes`";
-    }
-    text
 }

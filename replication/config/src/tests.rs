@@ -151,26 +151,6 @@ fn type_errors_do_not_name_rust_types() {
 }
 
 #[test]
-fn removed_keys_are_reported_together() {
-    assert_parse_error(
-        "early_commit = true",
-        "the key `early_commit` was removed; delete its line",
-    );
-    assert_parse_error(
-        "[snapshots]\nretry_after_ms = 1",
-        "delete all lines below `[snapshots]` too",
-    );
-    assert_parse_error(
-        "[limits]\nsnapshot_entries = 1",
-        "triggered by `limits.snapshot_bytes`",
-    );
-    assert_parse_error(
-        "[timing]\ntick_ms = 5\nhint_after_ms = 25\n[[nodes]]\nid = 1\nincarnation = 1",
-        "the keys `nodes.incarnation`, `timing.hint_after_ms` were removed; delete their lines",
-    );
-}
-
-#[test]
 fn parameters_without_a_key_follow_the_keys_that_they_depend_on() {
     let core = |config: &ClusterConfig| {
         config.node_config(config.nodes[0].member(), 1, config.initial_membership())

@@ -3,60 +3,9 @@ use toml::{Table, Value};
 use super::error::Problem;
 use super::schema::Section;
 
-/// Fields from earlier versions. `snapshots` was a whole section.
-const REMOVED_KEYS: &[&str] = &[
-    "early_commit",
-    "seed",
-    "snapshots",
-    "nodes.incarnation",
-    "client.outstanding_max",
-    "faults.seed",
-    "limits.window_entries_max",
-    "limits.window_bytes_max",
-    "limits.batch_entries_max",
-    "limits.in_step_entries_max",
-    "limits.unordered_count_max",
-    "limits.snapshot_entries",
-    "limits.send_buffer",
-    "timing.append_retry_min_us",
-    "timing.append_retry_max_ms",
-    "timing.hint_after_ms",
-    "timing.multicast_check_ms",
-    "timing.order_age_max_ms",
-    "timing.applied_report_us",
-    "timing.think_time_us",
-    "aggregator.forward_after_us",
-    "aggregator.deadline_min_us",
-    "aggregator.arm_retry_min_ms",
-    "aggregator.arm_retry_max_ms",
-    "gateway.credit_deadline_ms",
-    "gateway.remember_ms",
-    "gateway.remembered_max",
-    "router.waiting_max",
-    "router.waiting_age_max_ms",
-    "router.credit_deadline_ms",
-    "router.worker_timeout_ms",
-];
-
-/// Reports all removed fields in `file`, or else the first unknown one. `top_level` tells the user
-/// where top-level keys belong.
+/// Reports the first unknown field in `file`. `top_level` tells the user where top-level keys
+/// belong.
 pub(super) fn check(file: &Table, schema: &[Section], top_level: &str) -> Result<(), Problem> {
-    let contains_path = |path: &str| match path.split_once('.') {
-        None => file.contains_key(path),
-        Some((section, name)) => tables(file, section)
-            .iter()
-            .any(|(_, table)| table.contains_key(name)),
-    };
-    let removed: Vec<String> = REMOVED_KEYS
-        .iter()
-        .copied()
-        .filter(|path| contains_path(path))
-        .map(str::to_owned)
-        .collect();
-    if !removed.is_empty() {
-        return Err(Problem::RemovedKeys(removed));
-    }
-
     for section in schema {
         let mut known: Vec<&str> = section.field_names().collect();
         if section.name().is_empty() {

@@ -298,7 +298,7 @@ impl Overview {
         } else {
             status
                 .unready()
-                .or_else(|| self.leader_objection(id, status).map(str::to_owned))
+                .or_else(|| self.leader_objection(status).map(str::to_owned))
         };
         if let Some(reason) = reason {
             return Some(format!("{node}: {reason}"));
@@ -314,7 +314,7 @@ impl Overview {
     }
 
     /// Returns why the leader's status contradicts a process that reports itself ready.
-    fn leader_objection(&self, id: MemberId, status: &StatusReport) -> Option<&'static str> {
+    fn leader_objection(&self, status: &StatusReport) -> Option<&'static str> {
         let leader = self
             .leader()
             .ok()
@@ -328,9 +328,6 @@ impl Overview {
             Some("it follows another leader")
         } else if status.epoch != leader.epoch {
             Some("it does not know the latest membership yet")
-        } else if self.members.membership.get(id)?.role == (MemberRole::Learner { promote: true }) {
-            // Older builds report themselves ready before they can vote.
-            Some("it has no vote yet")
         } else if last_heard_ago.is_none_or(|ago| ago > LAG_MAX) {
             Some("the leader does not hear from it")
         } else if peer.is_some_and(|peer| !peer.in_step) {

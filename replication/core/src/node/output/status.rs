@@ -293,14 +293,6 @@ impl StatusReport {
             return Some(reason.clone());
         }
 
-        // Older builds don't set `not_ready`, which matters during an upgrade.
-        if self.diverged_at.is_some() {
-            return Some(NotReady::Diverged.to_string());
-        }
-        if self.leader == 0 {
-            return Some(NotReady::NoLeader.to_string());
-        }
-
         match self.behind_us {
             None => Some(format!(
                 "it has not caught up since it started, and is at entry {}",
@@ -582,8 +574,12 @@ mod tests {
             ..StatusReport::default()
         };
         assert_eq!(report(1, Some(LAG_MAX.as_micros() as u64)).unready(), None);
+        let leaderless = StatusReport {
+            not_ready: Some(NotReady::NoLeader.to_string()),
+            ..report(0, Some(0))
+        };
         for (unready, reason) in [
-            (report(0, Some(0)), "knows no leader"),
+            (leaderless, "knows no leader"),
             (report(1, None), "not caught up"),
             (
                 report(1, Some(LAG_MAX.as_micros() as u64 + 1)),
