@@ -12,7 +12,9 @@ use hovercraft::client::{LastError, Notification};
 use hovercraft::command::{
     ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex,
 };
-use hovercraft_commands::command::{EXIT_FAILED, has_stdout_failed, say_value, set_quota};
+use hovercraft_commands::command::{
+    EXIT_FAILED, SECOND, has_stdout_failed, parse_duration, say_value, set_quota,
+};
 use hovercraft_config::text;
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
 use hovercraft_kv::{Change, CodecError, Request, Response};
@@ -145,13 +147,7 @@ const RESCAN_ADVICE: &str =
     "Read the current values with `hovercraft kv scan`, then restart the watch.";
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let seconds = text
-        .parse()
-        .ok()
-        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds
-        .filter(|ttl| *ttl >= Duration::from_millis(1))
-        .ok_or_else(|| "expected seconds, at least 0.001".to_owned())
+    parse_duration(text, SECOND, Duration::from_millis(1)..=Duration::MAX)
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {

@@ -30,6 +30,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
+use hovercraft_commands::command::{SECOND, parse_duration};
 use hovercraft_commands::output::{Failure, tell};
 use hovercraft_config::trusted;
 use hovercraft_measure::machine::Machine;
@@ -167,12 +168,9 @@ fn write_atomically(path: &Path, text: &str) -> Result<(), Failure> {
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Parses a duration of up to one day in seconds, such as `0.5` or `5`.
+/// Parses a duration of up to one day, in seconds unless it has a unit.
 pub fn parse_seconds(text: &str) -> Result<Duration, String> {
-    match text.parse::<f64>() {
-        Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
-        _ => Err("expected seconds from 0 to 86400, such as 5 or 0.5".to_owned()),
-    }
+    parse_duration(text, SECOND, Duration::ZERO..=Duration::from_hours(24))
 }
 
 /// Parses a rate in operations per second, such as `500`, `20k` or `1.5M`.

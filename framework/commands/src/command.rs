@@ -2,6 +2,7 @@
 //!
 //! Add such a command to your application with `hovercraft::Program::command`.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::QuotaStatus;
 use hovercraft_runtime::client::{Class, Client, Executed, LastError, Notification};
+use humantime::format_duration;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -287,16 +289,34 @@ fn warn_if_key_expires(config: &ClusterConfig) {
     }
 }
 
-/// Parses a timeout in seconds.
+/// The unit of most options that take a duration.
+pub const SECOND: Duration = Duration::from_secs(1);
+
+/// Parses a duration within `allowed`, such as `90s`, `1h30m` or a plain number of `unit`s.
+pub fn parse_duration(
+    text: &str,
+    unit: Duration,
+    allowed: RangeInclusive<Duration>,
+) -> Result<Duration, String> {
+    let duration = match text.parse::<f64>() {
+        Ok(count) => Duration::try_from_secs_f64(count * unit.as_secs_f64()).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
+    };
+    duration.filter(|it| allowed.contains(it)).ok_or_else(|| {
+        let [min, max] = [allowed.start(), allowed.end()].map(|it| format_duration(*it));
+        let range = if *allowed.end() == Duration::MAX {
+            format!("at least {min}")
+        } else {
+            format!("{min} to {max}")
+        };
+        format!("expected {range}, written like 3, 0.5 or 90s")
+    })
+}
+
+/// Parses a timeout, in seconds unless it has a unit.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text
-        .parse()
-        .map_err(|_| "expected seconds, such as 3 or 0.5")?;
-    if seconds > 0.0 && seconds <= 3600.0 {
-        Ok(Duration::from_secs_f64(seconds))
-    } else {
-        Err("a timeout must be greater than 0 and at most 3600 seconds".to_owned())
-    }
+    let allowed = Duration::from_micros(1)..=Duration::from_hours(1);
+    parse_duration(text, SECOND, allowed)
 }
 
 /// Parses a fraction, such as `1%` or `0.01`.
@@ -325,7 +345,10 @@ mod tests {
     #[test]
     fn timeouts_are_parsed() {
         assert_eq!(parse_timeout("0.5"), Ok(Duration::from_millis(500)));
-        for wrong in ["0", "-1", "x", "NaN", "1e9"] {
+        assert_eq!(parse_timeout("1m30s"), Ok(Duration::from_secs(90)));
+        let expected = "expected 1us to 1h, written like 3, 0.5 or 90s";
+        assert_eq!(parse_timeout("2h"), Err(expected.to_owned()));
+        for wrong in ["", "0", "-1", "x", "NaN", "1e9", "1e300"] {
             assert!(parse_timeout(wrong).is_err(), "{wrong}");
         }
     }

@@ -11,12 +11,15 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hex::FromHexError;
 use hovercraft_config::text;
 use hovercraft_control::admin::OperatorError;
 use hovercraft_control::log_output;
 use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::reasons::KEYS_FULL;
 use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Executed};
+use textwrap::WordSplitter;
+use textwrap::core::display_width;
 
 use crate::naming::with_binary_name;
 
@@ -364,79 +367,28 @@ pub fn terminal_width() -> usize {
     100
 }
 
-/// Wraps `text` at spaces to `width` columns, with a [hanging indent](hanging_indent).
+/// Wraps `text` at spaces to `width` columns.
+///
+/// A line continues below what follows its last run of several spaces, or else its indent. This
+/// keeps wrapped text in a table's last column.
 pub(crate) fn wrap_text(text: &str, width: usize) -> String {
-    let mut lines = Vec::new();
-    for mut line in text.split('\n').map(str::to_owned) {
-        let indent = hanging_indent(&line);
-        while let Some(offset) = find_line_break(&line, indent, width) {
-            let rest = format!("{}{}", " ".repeat(indent), line[offset..].trim_start());
-            line.truncate(line[..offset].trim_end().len());
-            lines.push(std::mem::replace(&mut line, rest));
+    let wrap_line = |line: &str| {
+        let indent = line.len() - line.trim_start_matches(' ').len();
+        let last_column = line.trim_end().rfind("  ").map(|gap| gap + 2);
+        let (head, tail) = line.split_at(last_column.unwrap_or(indent));
+        let margin = " ".repeat(display_width(head));
+        if display_width(line) <= width || margin.len() >= width {
+            return line.to_owned();
         }
-        lines.push(line);
-    }
-    lines.join("\n")
-}
 
-/// A character that takes up a column on the terminal.
-struct VisibleChar {
-    /// The byte offset in the line.
-    offset: usize,
-    column: usize,
-    value: char,
-}
-
-/// Yields the characters of `line`, skipping escape sequences.
-fn visible_chars(line: &str) -> impl Iterator<Item = VisibleChar> {
-    let mut column = 0;
-    let mut is_in_escape = false;
-    line.char_indices().filter_map(move |(offset, c)| {
-        if is_in_escape || c == '\x1b' {
-            is_in_escape = c != 'm';
-            return None;
-        }
-        column += 1;
-        Some(VisibleChar {
-            offset,
-            column: column - 1,
-            value: c,
-        })
-    })
-}
-
-/// Returns the indent for `line`'s continuation lines: the column after the last run of several
-/// spaces, or else where the text starts. This keeps wrapped text in a table's last column.
-fn hanging_indent(line: &str) -> usize {
-    let mut indent = 0;
-    let mut spaces = 0;
-    let mut has_text = false;
-    for VisibleChar { column, value, .. } in visible_chars(line) {
-        if value == ' ' {
-            spaces += 1;
-            continue;
-        }
-        if !has_text || spaces > 1 {
-            indent = column;
-        }
-        spaces = 0;
-        has_text = true;
-    }
-    indent
-}
-
-/// Returns the byte offset of the space to wrap at, if the line is too long and has one.
-fn find_line_break(line: &str, indent: usize, width: usize) -> Option<usize> {
-    let is_too_long = visible_chars(line).nth(width).is_some();
-    if !is_too_long {
-        return None;
-    }
-
-    visible_chars(line)
-        .take_while(|c| c.column <= width)
-        .filter(|c| c.value == ' ' && c.column > indent)
-        .map(|c| c.offset)
-        .last()
+        let options = textwrap::Options::new(width)
+            .initial_indent(head)
+            .subsequent_indent(&margin)
+            .word_splitter(WordSplitter::NoHyphenation)
+            .break_words(false);
+        textwrap::fill(tail, options)
+    };
+    Vec::from_iter(text.split('\n').map(wrap_line)).join("\n")
 }
 
 /// A text table that sizes columns to their content and right-aligns numbers.
@@ -496,33 +448,20 @@ impl fmt::Display for Table {
 
 /// Encodes bytes as hexadecimal.
 pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
 /// Decodes hexadecimal, ignoring whitespace. Fails on any other character, or an odd number of
 /// digits.
 pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
-    let invalid = |message: String| {
-        Failure::usage(message)
+    hex::decode(text.replace(char::is_whitespace, "")).map_err(|error| {
+        let what = match error {
+            FromHexError::OddLength if text.is_ascii() => "has an odd number of digits",
+            _ => "is not hexadecimal",
+        };
+        Failure::usage(format!("{text:?} {what}"))
             .todo("With --hex, write two hexadecimal digits per byte, such as 00ff7a.")
-    };
-    let mut nibbles = Vec::new();
-    for digit in text.chars().filter(|digit| !digit.is_whitespace()) {
-        let value = digit
-            .to_digit(16)
-            .ok_or_else(|| invalid(format!("{digit:?} in {text:?} is not a hexadecimal digit")))?;
-        nibbles.push(value as u8);
-    }
-    if nibbles.len() % 2 != 0 {
-        return Err(invalid(format!(
-            "{text:?} has an odd number of hexadecimal digits"
-        )));
-    }
-
-    Ok(nibbles
-        .chunks(2)
-        .map(|pair| pair[0] << 4 | pair[1])
-        .collect())
+    })
 }
 
 /// Formats a duration compactly: 96 µs, 1.3 ms, 12 s.
@@ -583,7 +522,7 @@ mod tests {
             from_hex("0g")
                 .expect_err("not hex")
                 .to_string()
-                .contains("'g'")
+                .contains("not hexadecimal")
         );
     }
 

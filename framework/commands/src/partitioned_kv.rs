@@ -17,7 +17,7 @@ use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::service::{Descriptor, SnapshotView, encode};
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::{StorageError, io_error, io_error_at};
-use hovercraft_platform::file::TemporaryDirectory;
+use hovercraft_platform::file::{TempDir, private_directory};
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
@@ -37,7 +37,7 @@ const STORE_HEADER: &[u8] = b"hcraftkv\0\0\0\x04";
 /// A converted backup, which is deleted when this is dropped.
 pub(crate) struct Converted {
     pub(crate) backup: Backup,
-    _directory: TemporaryDirectory,
+    _directory: TempDir,
 }
 
 /// Returns `None` if `old` is any other backup. The rows go through `TMPDIR`, not through memory.
@@ -49,7 +49,7 @@ pub(crate) fn convert(mut old: Opened) -> Result<Option<Converted>, StorageError
         return Ok(None);
     }
 
-    let directory = TemporaryDirectory::create("hovercraft-backup-")
+    let directory = private_directory("hovercraft-backup-")
         .map_err(|error| io_error_at(&std::env::temp_dir(), error))?;
     let Some(state) = State::read(&mut old.state, directory.path()).map_err(storage_error)? else {
         return Ok(None);

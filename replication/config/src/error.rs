@@ -45,8 +45,9 @@ impl ConfigError {
             Problem::Unreadable { .. } => ConfigErrorKind::Unreadable,
             Problem::Untrusted(_) => ConfigErrorKind::Untrusted,
             Problem::Syntax(_) | Problem::Value { .. } => ConfigErrorKind::Syntax,
-            Problem::UnknownKey { .. }
-            | Problem::MisspelledSection(_) => ConfigErrorKind::UnknownKey,
+            Problem::UnknownKey { .. } | Problem::MisspelledSection(_) => {
+                ConfigErrorKind::UnknownKey
+            }
             // No name server can repair these.
             Problem::Discovery(DiscoveryError::LookUp(
                 LookUpError::NoPort(_) | LookUpError::BareIpv6(_) | LookUpError::InvalidPort(_),

@@ -1,3 +1,4 @@
+use strsim::levenshtein;
 use toml::{Table, Value};
 
 use super::error::Problem;
@@ -31,7 +32,7 @@ pub(super) fn check(file: &Table, schema: &[Section], top_level: &str) -> Result
                 // Break ties in favor of a completion, so that `node` suggests `nodes`, not `mode`.
                 known
                     .iter()
-                    .min_by_key(|key| (edit_distance(name, key), !key.starts_with(name.as_str())))
+                    .min_by_key(|key| (levenshtein(name, key), !key.starts_with(name.as_str())))
                     .filter(|key| is_likely_typo(name, key))
                     .map(|key| format!("did you mean `{key}`?"))
             };
@@ -60,44 +61,5 @@ fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
 }
 
 pub(super) fn is_likely_typo(name: &str, candidate: &str) -> bool {
-    edit_distance(name, candidate) <= name.len().max(candidate.len()) / 2
-}
-
-/// Returns the Levenshtein distance.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-
-    for (i, from_char) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, &to_char) in to.iter().enumerate() {
-            let substitution = diagonal + usize::from(from_char != to_char);
-            let insertion = row[j] + 1;
-            let deletion = row[j + 1] + 1;
-
-            diagonal = row[j + 1];
-            row[j + 1] = substitution.min(insertion).min(deletion);
-        }
-    }
-    row[to.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn distances() {
-        for (from, to, expected) in [
-            ("", "", 0),
-            ("abc", "abc", 0),
-            ("", "abc", 3),
-            ("abc", "", 3),
-            ("fanout", "fan_out", 1),
-            ("kitten", "sitting", 3),
-        ] {
-            assert_eq!(edit_distance(from, to), expected, "{from} {to}");
-        }
-    }
+    levenshtein(name, candidate) <= name.len().max(candidate.len()) / 2
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use hovercraft_config::trusted;
 use hovercraft_core::file_system::Database;
 use hovercraft_core::storage::{StorageError, io_error, io_error_in};
-use hovercraft_platform::file::TemporaryDirectory;
+use hovercraft_platform::file::{TempDir, private_directory};
 use sled::{Config, Db};
 
 pub(super) const LOG_FILE: &str = "db";
@@ -28,7 +28,7 @@ pub(super) struct Sled {
     db: Db,
     log: File,
     /// Backing directory of a copy. Declared last so that it outlives sled's open files.
-    _scratch: Option<TemporaryDirectory>,
+    _scratch: Option<TempDir>,
 }
 
 impl Sled {
@@ -80,9 +80,9 @@ impl Database for Sled {
     }
 }
 
-fn copy_to_scratch(path: &Path) -> Result<TemporaryDirectory, StorageError> {
+fn copy_to_scratch(path: &Path) -> Result<TempDir, StorageError> {
     let copy = || {
-        let scratch = TemporaryDirectory::create("hovercraft-registers-")?;
+        let scratch = private_directory("hovercraft-registers-")?;
         copy_directory(path, scratch.path())?;
         Ok(scratch)
     };

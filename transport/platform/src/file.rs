@@ -5,40 +5,26 @@
 //! libc to sync.
 
 use std::ffi::CString;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::{check, entropy};
+use crate::check;
+
+pub use tempfile::TempDir;
 
 pub use crate::access::Access;
 
-/// A private directory in `TMPDIR`, removed on drop.
-#[derive(Debug)]
-pub struct TemporaryDirectory(PathBuf);
-
-impl TemporaryDirectory {
-    /// Creates a directory named `prefix` followed by a random number.
-    pub fn create(prefix: &str) -> io::Result<Self> {
-        let path = std::env::temp_dir().join(format!("{prefix}{:016x}", entropy::random_u64()));
-        DirBuilder::new().mode(0o700).create(&path)?;
-        Ok(Self(path))
-    }
-
-    /// Returns the directory's path.
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for TemporaryDirectory {
-    fn drop(&mut self) {
-        _ = fs::remove_dir_all(&self.0);
-    }
+/// Creates a directory in `TMPDIR` that only its owner can read, and that is removed on drop.
+pub fn private_directory(prefix: &str) -> io::Result<TempDir> {
+    tempfile::Builder::new()
+        .prefix(prefix)
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()
 }
 
 /// Returns the available and total bytes on the file system containing `path`.

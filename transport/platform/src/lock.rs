@@ -107,27 +107,27 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::file::TemporaryDirectory;
+    use crate::file::{TempDir, private_directory};
 
     const IN_USE: Option<ErrorKind> = Some(ErrorKind::WouldBlock);
 
-    fn open(directory: &TemporaryDirectory) -> File {
+    fn open(directory: &TempDir) -> File {
         File::open(directory.path()).unwrap()
     }
 
     /// Returns the errors of an exclusive and of a shared attempt.
-    fn attempts(directory: &TemporaryDirectory) -> [Option<ErrorKind>; 2] {
+    fn attempts(directory: &TempDir) -> [Option<ErrorKind>; 2] {
         [DirectoryLock::exclusive, DirectoryLock::shared]
             .map(|lock| lock(open(directory)).err().map(|error| error.kind()))
     }
 
-    fn entries(directory: &TemporaryDirectory) -> usize {
+    fn entries(directory: &TempDir) -> usize {
         fs::read_dir(directory.path()).unwrap().count()
     }
 
     #[test]
     fn a_lock_holds_on_a_host_that_cannot_see_the_lock_on_the_directory() {
-        let directory = TemporaryDirectory::create("hovercraft-lock-").unwrap();
+        let directory = private_directory("hovercraft-lock-").unwrap();
         let held = DirectoryLock::exclusive(open(&directory)).unwrap();
         held.directory.unlock().unwrap();
 
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_process_that_locks_only_the_directory_excludes_us_and_is_excluded() {
-        let directory = TemporaryDirectory::create("hovercraft-lock-").unwrap();
+        let directory = private_directory("hovercraft-lock-").unwrap();
         let old = open(&directory);
         let held = DirectoryLock::exclusive(open(&directory)).unwrap();
         assert!(old.try_lock().is_err());
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_reader_writes_nothing_and_a_writer_leaves_nothing() {
-        let directory = TemporaryDirectory::create("hovercraft-lock-").unwrap();
+        let directory = private_directory("hovercraft-lock-").unwrap();
         let reader = DirectoryLock::shared(open(&directory)).unwrap();
         assert_eq!(entries(&directory), 0);
         drop(reader);

@@ -17,7 +17,7 @@ use hovercraft::client::{
     CallError, CallErrorKind, Client, ClientOptions, LastError, Notification, PipelinedClient,
 };
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
-use hovercraft_commands::command::Table;
+use hovercraft_commands::command::{SECOND, Table, parse_duration};
 use hovercraft_locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Refusal, Reply, Request, State};
 use hovercraft_platform::machine::uptime_nanos;
 use libc::c_int;
@@ -69,7 +69,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_lease)]
     lease: Duration,
     /// Seconds to wait for the lock; 0 fails immediately if it's taken [default: no limit].
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_wait)]
     wait: Option<Duration>,
     /// List the held locks and their owners instead of running a command.
     #[arg(long, conflicts_with_all = ["name", "command"])]
@@ -110,23 +110,12 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// For leaving the lock's queue. Kept short because it adds to `--wait`.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
 
-fn parse_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text
-        .parse()
-        .ok()
-        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.ok_or_else(|| "expected seconds, such as 3 or 0.5".to_owned())
+fn parse_wait(text: &str) -> Result<Duration, String> {
+    parse_duration(text, SECOND, Duration::ZERO..=Duration::MAX)
 }
 
 fn parse_lease(text: &str) -> Result<Duration, String> {
-    let lease = parse_seconds(text)?;
-    if (LEASE_MIN..=LEASE_MAX).contains(&lease) {
-        Ok(lease)
-    } else {
-        Err(format!(
-            "expected a lease from {LEASE_MIN:?} to {LEASE_MAX:?}"
-        ))
-    }
+    parse_duration(text, SECOND, LEASE_MIN..=LEASE_MAX)
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {

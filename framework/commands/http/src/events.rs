@@ -129,12 +129,12 @@ impl hyper::body::Body for Events {
     }
 }
 
-/// Percent-decodes the query parameter `name`. Returns `None` if it's missing or malformed.
+/// Percent-decodes the query parameter `name`. Returns `None` if it's missing.
 pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     let value = query
         .split('&')
         .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
-    percent_decode(value)
+    Some(percent_decode(value))
 }
 
 /// Percent-decodes each `name=value` of a query. Returns `None` if one is malformed.
@@ -142,27 +142,16 @@ pub(crate) fn query_words(query: &str) -> Option<Vec<String>> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs
         .map(|pair| {
-            String::from_utf8(percent_decode(pair)?)
+            String::from_utf8(percent_decode(pair))
                 .ok()
                 .filter(|_| pair.contains('='))
         })
         .collect()
 }
 
-fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = text.bytes();
-    let mut decoded = Vec::new();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'+' => b' ',
-            b'%' => {
-                let digits = [bytes.next()?, bytes.next()?];
-                u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?
-            }
-            byte => byte,
-        });
-    }
-    Some(decoded)
+/// Not `form_urlencoded`, which would change a request by replacing its invalid UTF-8.
+fn percent_decode(text: &str) -> Vec<u8> {
+    percent_encoding::percent_decode_str(&text.replace('+', " ")).collect()
 }
 
 #[cfg(test)]
@@ -179,7 +168,8 @@ mod tests {
             Some(r#"{"Add": 5}"#)
         );
         assert_eq!(value("request=").as_deref(), Some(""));
-        for wrong in ["", "requests=1", "request", "request=%7", "request=%zz"] {
+        assert_eq!(value("request=5%+%zz").as_deref(), Some("5% %zz"));
+        for wrong in ["", "requests=1", "request"] {
             assert_eq!(value(wrong), None, "{wrong}");
         }
     }

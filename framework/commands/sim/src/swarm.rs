@@ -4,11 +4,13 @@
 //! A missed bound only stops a swarm with a fixed seed. Other swarms judge the rate of such runs.
 
 use std::io::{self, IsTerminal};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Condvar, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
+use hovercraft_commands::command::parse_duration;
 use hovercraft_commands::output::{Failure, group_digits, pluralize, say, tell, tell_progress};
 use r2p2_udp::Clock;
 use serde_json::Value;
@@ -61,22 +63,14 @@ pub(crate) struct Swarm {
     json: bool,
 }
 
+const TIME_LIMITS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::MAX;
+
 fn parse_minutes(text: &str) -> Result<Duration, String> {
-    let invalid = || "expected minutes greater than 0, such as 5 or 0.5".to_owned();
-    match text.parse::<f64>() {
-        Ok(minutes) if minutes > 0.0 => {
-            Duration::try_from_secs_f64(minutes * 60.0).map_err(|_| invalid())
-        }
-        _ => Err(invalid()),
-    }
+    parse_duration(text, Duration::from_mins(1), TIME_LIMITS)
 }
 
 fn parse_hours(text: &str) -> Result<Duration, String> {
-    let hours = parse_minutes(text)
-        .map_err(|_| "expected hours greater than 0, such as 12 or 0.5".to_owned())?;
-    hours
-        .checked_mul(60)
-        .ok_or_else(|| "expected fewer hours".to_owned())
+    parse_duration(text, Duration::from_hours(1), TIME_LIMITS)
 }
 
 impl Swarm {

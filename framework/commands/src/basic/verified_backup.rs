@@ -14,7 +14,7 @@ use hovercraft_core::applier::Applier;
 use hovercraft_core::node::service_of_snapshot;
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::StorageError;
-use hovercraft_platform::file::TemporaryDirectory;
+use hovercraft_platform::file::private_directory;
 use hovercraft_runtime::storage::backups::{Backup, choose};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
@@ -125,7 +125,7 @@ impl VerifiedBackup {
         work: impl FnOnce(&Applier, &AtomicBool) -> Result<T, Failure> + Send,
     ) -> Result<T, Failure> {
         let mut operator = Operator::connect(&client.options()?).map_err(Failure::new)?;
-        let directory = TemporaryDirectory::create("hovercraft-export-").map_err(|error| {
+        let directory = private_directory("hovercraft-export-").map_err(|error| {
             Failure::new(format!("cannot create a temporary directory: {error}"))
                 .todo(backups::TMPDIR_ADVICE)
         })?;

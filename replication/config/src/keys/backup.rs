@@ -13,7 +13,6 @@ use hovercraft_storage::backups::{label_path, signature_path};
 use hovercraft_storage::snapshot_store::{RECEIVING, SNAPSHOT_SUFFIX, file_name};
 use r2p2_seal::{Secret, Tagger, is_equal};
 
-use super::file::to_hex;
 use crate::{text, trusted};
 
 const READ_LEN: u64 = 64 << 10;
@@ -193,7 +192,7 @@ pub(super) fn sign(
 }
 
 fn sign_file(tag: PartialTag, directory: &Path, path: &Path) -> Result<(), BackupSignatureError> {
-    let signature = to_hex(&tag.finish(path)?);
+    let signature = hex::encode(tag.finish(path)?);
     let path = signature_path(path);
 
     let write = || {
@@ -229,7 +228,7 @@ pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignat
             .map(|secret| PartialTag::new(secret).finish(&path))
             .collect::<Result<Vec<_>, _>>()?;
         let matches_signature = |tag: &[u8; Secret::LEN]| {
-            is_equal(to_hex(tag).as_bytes(), signature.trim_end().as_bytes())
+            is_equal(hex::encode(tag).as_bytes(), signature.trim_end().as_bytes())
         };
         if !expected.iter().any(matches_signature) {
             return Err(BackupSignatureError::Foreign { path });

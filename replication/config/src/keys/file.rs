@@ -311,27 +311,18 @@ impl<const N: usize> std::fmt::Debug for Hex<N> {
 
 impl<const N: usize> Serialize for Hex<N> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&to_hex(&self.0))
+        serializer.serialize_str(&hex::encode(self.0))
     }
-}
-
-pub(super) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl<'de, const N: usize> Deserialize<'de> for Hex<N> {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let invalid =
-            || serde::de::Error::custom(format!("a secret must have {} hexadecimal digits", 2 * N));
-        if text.len() != 2 * N || !text.is_ascii() {
-            return Err(invalid());
-        }
-
         let mut bytes = [0; N];
-        for (i, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).map_err(|_| invalid())?;
-        }
+        // The library's error would quote a digit of the secret.
+        hex::decode_to_slice(text, &mut bytes).map_err(|_| {
+            serde::de::Error::custom(format!("a secret must have {} hexadecimal digits", 2 * N))
+        })?;
         Ok(Self(bytes))
     }
 }

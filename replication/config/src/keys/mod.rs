@@ -381,7 +381,7 @@ impl Keys {
         self.role_secrets()
             .into_iter()
             .flatten()
-            .map(|(_, secret)| file::to_hex(&secret.derive("metrics").bytes()[..16]))
+            .map(|(_, secret)| hex::encode(&secret.derive("metrics").bytes()[..16]))
             .collect()
     }
 }

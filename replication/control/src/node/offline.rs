@@ -13,7 +13,7 @@ use hovercraft_core::service::{Fit, Machine, is_read};
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::{StorageError, io_error_at};
 use hovercraft_core::table::peek_tables;
-use hovercraft_platform::file::TemporaryDirectory;
+use hovercraft_platform::file::{TempDir, private_directory};
 use hovercraft_runtime::storage::{Tables, engines};
 use r2p2::wire::ClientKey;
 
@@ -159,7 +159,7 @@ impl Offline {
         service: Box<dyn Machine>,
         path: &Path,
         backup: Opened,
-        directory: Option<&TemporaryDirectory>,
+        directory: Option<&TempDir>,
     ) -> Result<Replay, OfflineError> {
         let versions = service
             .versions(&self.name)
@@ -181,11 +181,11 @@ impl Offline {
     }
 }
 
-fn create_table_directory() -> Result<Option<TemporaryDirectory>, StorageError> {
+fn create_table_directory() -> Result<Option<TempDir>, StorageError> {
     if engines().is_err() {
         return Ok(None);
     }
-    TemporaryDirectory::create("hovercraft-backup-")
+    private_directory("hovercraft-backup-")
         .map(Some)
         .map_err(|error| io_error_at(&std::env::temp_dir(), error))
 }

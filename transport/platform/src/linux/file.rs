@@ -95,12 +95,12 @@ pub(crate) fn has_posix_acl(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::file::{TemporaryDirectory, read_from_disk};
+    use crate::file::{private_directory, read_from_disk};
 
     #[test]
     fn a_read_from_the_disk_is_not_served_by_a_large_folio() {
         prerequisites::require!("linux", crate::require_linux("this test"));
-        let directory = TemporaryDirectory::create("hovercraft-direct-").unwrap();
+        let directory = private_directory("hovercraft-direct-").unwrap();
         let file = File::create_new(directory.path().join("file")).unwrap();
         let bytes: Vec<u8> = (0..(1 << 20) + 7).map(|i| (i % 251) as u8).collect();
         file.write_all_at(&bytes, 0).unwrap();

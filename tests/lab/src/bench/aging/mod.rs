@@ -20,6 +20,7 @@ use hovercraft_bench::progress::{self, ProgressBar};
 use hovercraft_bench::system::GroupArgs;
 use hovercraft_bench::{json_report, parse_rate, save_report};
 use hovercraft_commands::args::{DurabilityArg, ModeArg};
+use hovercraft_commands::command::parse_duration;
 use hovercraft_commands::output::{EXIT_FAILED, Failure, group_digits, say};
 use hovercraft_commands::processes::{Event, Events};
 use hovercraft_measure::machine::Machine;
@@ -354,10 +355,6 @@ impl Run<'_> {
 }
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
-    match text.parse::<f64>() {
-        Ok(minutes) if (0.1..=1e6).contains(&minutes) => {
-            Ok(Duration::from_secs_f64(60.0 * minutes))
-        }
-        _ => Err("expected minutes from 0.1 to 1000000".to_owned()),
-    }
+    let allowed = Duration::from_secs(6)..=Duration::from_hours(10_000);
+    parse_duration(text, Duration::from_mins(1), allowed)
 }

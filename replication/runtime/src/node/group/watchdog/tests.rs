@@ -3,7 +3,7 @@ use std::sync::mpsc;
 
 use hovercraft_core::applier::{CallId, FINISHED_CALLS_MAX, GivenUp};
 use hovercraft_core::id::Incarnation;
-use hovercraft_platform::file::TemporaryDirectory;
+use hovercraft_platform::file::{TempDir, private_directory};
 
 use super::*;
 
@@ -170,7 +170,7 @@ fn only_a_durable_node_gives_up_and_only_on_a_write_that_was_busy_for_the_whole_
 }
 
 struct Disk {
-    directory: TemporaryDirectory,
+    directory: TempDir,
     stored: Stored,
     has_partitions: bool,
     kernel_boot_id: &'static str,
@@ -180,7 +180,7 @@ struct Disk {
 impl Disk {
     fn new(has_partitions: bool) -> Self {
         Self {
-            directory: TemporaryDirectory::create("hovercraft-calls-").unwrap(),
+            directory: private_directory("hovercraft-calls-").unwrap(),
             stored: Stored::default(),
             has_partitions,
             kernel_boot_id: "first",
