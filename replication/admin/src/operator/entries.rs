@@ -14,7 +14,8 @@ use hovercraft_core::storage::StoredRecord;
 use r2p2::Address;
 use r2p2::client::{Outcome, SubmitError, Ticket};
 
-use super::{Operator, OperatorError, QUERY_TIMEOUT, SOURCE_TIMEOUT, Transport};
+use super::backup::SOURCE_TIMEOUT;
+use super::{Operator, OperatorError, QUERY_TIMEOUT, Transport};
 use crate::BoxFuture;
 
 /// How far requests may run ahead of the first missing piece.

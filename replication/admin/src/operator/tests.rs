@@ -2,9 +2,10 @@ use std::io;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use hovercraft_core::admin::AdminMessage;
+use hovercraft_core::admin::{AdminCommand, AdminMessage, MembersReport, Query};
 use hovercraft_core::client::{Contacts, Endpoint, EndpointOutput, Receivers, Recipient};
-use hovercraft_core::membership::Membership;
+use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
+use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::node::AdminRequest;
 use r2p2::client::ClientConfig;
 use r2p2::server::{Datagram, Server, ServerConfig, ServerEvent, Via};
