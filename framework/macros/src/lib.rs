@@ -46,9 +46,11 @@ fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
         let message = "`#[service]` takes no arguments";
         return Err(Error::new_spanned(arguments, message));
     }
-    let source = match syn::parse2(item)? {
-        Item::Impl(block) if block.trait_.is_none() => block,
-        other => {
+    let source = match syn::parse2(item.clone()) {
+        Ok(Item::Impl(block)) if block.trait_.is_none() => block,
+        // An IDE completes half-typed code only if the item is still there.
+        Err(error) => return Ok(TokenStream::from_iter([item, error.into_compile_error()])),
+        Ok(other) => {
             let message = "`#[service]` belongs on the state's own `impl` block";
             return Err(Error::new_spanned(other, message));
         }
@@ -73,4 +75,17 @@ fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
         #service
         #clients
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_item_with_a_syntax_error_is_kept() {
+        let item = quote!(impl Shop { pub fn count(&self) -> u64 { self. } });
+        let expanded = expand(quote!(), item.clone()).unwrap().to_string();
+        assert!(expanded.starts_with(&item.to_string()), "{expanded}");
+        assert!(expanded.contains("compile_error"), "{expanded}");
+    }
 }
