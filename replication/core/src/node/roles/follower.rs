@@ -298,6 +298,7 @@ impl Follower {
             let accepted = count_accepted_when_full(&append, raft.log());
             if accepted < append.entries.0.len() {
                 cx.counters().appends_dropped_log_full += 1;
+                tracing::trace!(append.prev, accepted, "dropping entries: the log is full");
             }
             if accepted == 0 {
                 return None;
@@ -308,6 +309,10 @@ impl Follower {
         // Multicast can reorder Appends. Raft would reject this one, and the leader would resend
         // entries that are probably about to arrive.
         if append.prev > raft.log().last() {
+            tracing::trace!(
+                append.prev,
+                "buffering an Append: its predecessor is missing"
+            );
             self.mark_lagging_if_far_behind(now, append.prev, raft);
             self.buffer_append(now, raft.term(), append, cx.out);
             self.fetch_pending_bodies(bodies, cx);
@@ -333,6 +338,11 @@ impl Follower {
             .count();
         if available < append.entries.0.len() {
             guard!("entry-without-body");
+            tracing::trace!(
+                append.prev,
+                available,
+                "buffering entries: a body is missing"
+            );
             self.await_bodies(&append, available, bodies, cx);
             if available == 0 {
                 // The pending Append keeps its own copies of these.
@@ -520,6 +530,7 @@ impl Follower {
         out.counters_mut().appends_deferred += 1;
         if !self.pending.insert(now, term, append) {
             out.counters_mut().appends_dropped_full += 1;
+            tracing::trace!("dropping an Append: too many are buffered");
         }
     }
 
