@@ -77,7 +77,7 @@ pub use storage::disk::DiskConfig;
 pub use storage::drive::{DamageLimit, DataCopy, Restoration, StorageConfig, StoreDamage};
 pub(crate) use storage::small_disk::SMALL_DISK;
 pub use storage::small_disk::Squeeze;
-pub use storage::snapshot_store::StorageStep;
+pub use storage::snapshot_thread::StorageStep;
 pub use storage::volume::{DiskTrap, Volume};
 pub use time::clock::ClockConfig;
 

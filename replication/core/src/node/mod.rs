@@ -115,7 +115,7 @@ use self::admin::changes::{Change, ChangePlanner};
 use self::admin::report::Report;
 use self::context::context;
 use self::handlers::{
-    commands, direct_reads, elections, messages, repairing, replication, snapshot_store, timeouts,
+    commands, direct_reads, elections, messages, repairing, replication, stored_state, timeouts,
     unreplicated,
 };
 use self::output::Outbox;
@@ -736,7 +736,7 @@ impl Node {
     /// Handles a result of [`Applier::take_digest`](crate::applier::Applier::take_digest).
     pub fn handle_digest(&mut self, now: Instant, digest: StateDigest) {
         if self.begin_slow_path_input(now) {
-            snapshot_store::handle_digest(&mut self.parts, digest);
+            stored_state::handle_digest(&mut self.parts, digest);
         }
     }
 
@@ -755,7 +755,7 @@ impl Node {
                 repairing::handle_snapshot_store(&mut self.parts, repair, event)
             }
             State::Running | State::Unreplicated => {
-                snapshot_store::handle_event(&mut self.parts, event)
+                stored_state::handle_event(&mut self.parts, event)
             }
         }
     }

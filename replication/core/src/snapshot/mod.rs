@@ -1,5 +1,16 @@
 //! Snapshot format, storage and transfer (docs/internals/protocol/snapshots.md).
 //!
+//! # Who does what
+//! | Step | Where |
+//! |---|---|
+//! | Decide when to take one, and how long to keep it | `node::snapshots` |
+//! | Produce the state | [`crate::applier::Frozen`] |
+//! | Cut it into chunks | [`stream`] |
+//! | Ask a peer for chunks, and check them | `node::snapshots::transfer`, [`reception`] |
+//! | Store it | A [`SnapshotStore`]: in files (`hovercraft-storage`), as `table::transfer`, or in memory |
+//! | Run the store | `snapshot_thread` in the runtime and in the simulator |
+//! | Install it | `node::handlers::stored_state` |
+//!
 //! # Format
 //! A snapshot is a big-endian `u32` length, that much metadata, and the state
 //! ([`crate::applier::Frozen`]). Its chunks are identical on the wire, on disk and in backups.

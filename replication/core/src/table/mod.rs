@@ -25,11 +25,11 @@ mod import;
 mod pieces;
 mod record;
 mod saved;
-mod snapshot_store;
 mod store;
 pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod view;
 mod work;
 
@@ -38,8 +38,8 @@ pub use crate::service::table::{
     StartsWith, StoredValue, Summary, Table, TableId, TableSize, UNREADABLE, Version, Visit,
     copy_state,
 };
-pub use snapshot_store::DurableSnapshotStore;
-pub(crate) use snapshot_store::EARLY_CHUNKS_MAX;
 pub use store::Store;
 pub use stream::peek_tables;
+pub use transfer::DurableSnapshotStore;
+pub(crate) use transfer::EARLY_CHUNKS_MAX;
 pub use work::{execute_work, load_newest};

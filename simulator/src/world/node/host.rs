@@ -38,7 +38,7 @@ use crate::world::config::WorldConfig;
 use crate::world::datagram::Datagram;
 use crate::world::program::Program;
 use crate::world::storage::drive::DataCopy;
-use crate::world::storage::snapshot_store::{Job, StorageStep};
+use crate::world::storage::snapshot_thread::{Job, StorageStep};
 use crate::world::storage::volume::Volume;
 use crate::world::time::clock::{Clock, true_time_of_day, wall_time};
 use crate::world::time::event_queue::{EventQueue, ScheduledEvent, StorageCompletion};

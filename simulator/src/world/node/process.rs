@@ -31,7 +31,7 @@ use crate::flight::{Party, message};
 use crate::twin::Twin;
 use crate::world::datagram::Datagram;
 use crate::world::record::tally::{self, CounterTotals};
-use crate::world::storage::snapshot_store::{Job, SnapshotStore};
+use crate::world::storage::snapshot_thread::{Job, SnapshotStore};
 
 /// The outcome of [`Process::apply_and_check`].
 struct Applied {

@@ -6,6 +6,6 @@ mod data_dir;
 pub(super) mod disk;
 pub(super) mod drive;
 pub(super) mod small_disk;
-pub(super) mod snapshot_store;
+pub(super) mod snapshot_thread;
 mod trial;
 pub(super) mod volume;

@@ -19,7 +19,7 @@ use super::data_dir::snapshot_path;
 use super::disk::{DiskConfig, DiskThread};
 use super::drive::{DamageLimit, DataCopy, Drive, NextStart, OpenFiles, Restoration, StoreDamage};
 use super::small_disk::Squeeze;
-use super::snapshot_store::{SnapshotStore, StorageStep};
+use super::snapshot_thread::{SnapshotStore, StorageStep};
 use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
 use crate::streams::stream;

@@ -2,7 +2,7 @@ use bytes::Bytes;
 use r2p2::server::Via;
 
 use super::replication::{self, RequestSource, retry_pending_appends, try_follow_leader};
-use super::{commands, direct_reads, elections, slow_reads, snapshot_store, verdicts};
+use super::{commands, direct_reads, elections, slow_reads, stored_state, verdicts};
 use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, Piece, RepairFetch};
@@ -108,12 +108,12 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
         }
         (Message::StateHash(state), _) => {
             if parts.execution.handle_state_hash(from, state) {
-                snapshot_store::compare_state_hashes(parts);
+                stored_state::compare_state_hashes(parts);
             }
         }
         (Message::FieldHash(fields), _) => {
             parts.execution.handle_field_hash(from, fields);
-            snapshot_store::compare_state_hashes(parts);
+            stored_state::compare_state_hashes(parts);
         }
         (Message::ExecutionReport(report), Some(_)) => verdicts::handle_report(parts, from, report),
         (Message::ExecutionReport(_), None) if is_current_term => {

@@ -1,7 +1,7 @@
 //! Stateless control flow between the [`Parts`](super::parts::Parts) of a node.
 //!
 //! Each module calls only those after it in this order: [`unreplicated`], [`repairing`],
-//! [`messages`], [`timeouts`], [`snapshot_store`], [`replication`] (**the main path**),
+//! [`messages`], [`timeouts`], [`stored_state`], [`replication`] (**the main path**),
 //! [`slow_reads`], [`direct_reads`], [`commands`], [`elections`].
 
 pub(super) mod commands;
@@ -11,7 +11,7 @@ pub(super) mod messages;
 pub(super) mod repairing;
 pub(super) mod replication;
 mod slow_reads;
-pub(super) mod snapshot_store;
+pub(super) mod stored_state;
 pub(super) mod timeouts;
 pub(super) mod unreplicated;
 pub(super) mod verdicts;

@@ -1,7 +1,7 @@
 //! Handlers for a node that is repairing its storage. It neither votes nor executes, and appears
 //! down to clients. See docs/internals/protocol/repair.md.
 
-use super::{commands, messages, snapshot_store};
+use super::{commands, messages, stored_state};
 use crate::id::MemberId;
 use crate::message::Message;
 use crate::node::admin::changes::Change;
@@ -47,11 +47,11 @@ pub(crate) fn handle_snapshot_store(
             sealed: Sealed::Complete(info),
             meta,
         } => {
-            snapshot_store::finish_transfer(parts, info, |parts| {
+            stored_state::finish_transfer(parts, info, |parts| {
                 repair.handle_snapshot(parts.now, info, meta.unwrap_or_default())
             });
         }
-        other => snapshot_store::handle_event(parts, other),
+        other => stored_state::handle_event(parts, other),
     }
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
             .peers
             .tick(parts.now, is_silent, &mut parts.replica, &mut parts.out);
         parts.repair_source.tick(parts.now);
-        snapshot_store::tick(parts);
+        stored_state::tick(parts);
         parts.process_raft_output();
     }
     parts.transfer.advance(&parts.execution, context!(parts));

@@ -1,6 +1,6 @@
 use super::commands::{check_time_of_day, try_change};
 use super::elections::{campaign_if_due, suspect_leader, transfer_leadership};
-use super::{slow_reads, snapshot_store, verdicts};
+use super::{slow_reads, stored_state, verdicts};
 use crate::consensus::Consensus;
 use crate::node::context::context;
 use crate::node::output::deadline::Deadline;
@@ -162,12 +162,12 @@ fn tick(parts: &mut Parts) {
         .execution
         .retransmit_state_hash(parts.peers.members(), context!(parts));
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
-        snapshot_store::repair_diverged_state(parts);
+        stored_state::repair_diverged_state(parts);
     }
 
     parts.execution.tick();
     verdicts::report(parts);
-    snapshot_store::tick(parts);
+    stored_state::tick(parts);
     parts
         .scrubber
         .tick(now, parts.snapshots.restorable().last(), &mut parts.out);

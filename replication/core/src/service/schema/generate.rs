@@ -300,9 +300,6 @@ impl Generator<'_> {
         }
 
         self.append(&bytes);
-        let hex = bytes
-            .iter()
-            .fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}"));
-        self.description.push(hex);
+        self.description.push(format!("0x{}", hex::encode(&bytes)));
     }
 }

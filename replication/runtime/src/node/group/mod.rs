@@ -2,7 +2,7 @@
 
 mod destinations;
 mod execution;
-mod snapshot_store;
+mod snapshot_thread;
 mod status_requests;
 mod watchdog;
 
@@ -31,7 +31,7 @@ pub(super) use execution::Executor;
 use execution::{
     ApplyProgress, Execution, ExecutionSetup, Job, Lending, OnPanic, Threaded, default_workers,
 };
-use snapshot_store::SnapshotThread;
+use snapshot_thread::SnapshotThread;
 use status_requests::StatusRequests;
 use watchdog::Watchdog;
 pub use watchdog::{HungCall, longest_call};

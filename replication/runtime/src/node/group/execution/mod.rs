@@ -22,7 +22,7 @@ pub(super) use lending::Lending;
 pub(super) use threaded::Threaded;
 pub(super) use workers::default_count as default_workers;
 
-use super::snapshot_store::SnapshotStoreHandle;
+use super::snapshot_thread::SnapshotStoreHandle;
 use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::metrics::{
     IdempotencyCounters, IdempotencyGauges, QueueCounters, QueueGauges, with_prefix,

@@ -15,7 +15,7 @@ use super::workers::Workers;
 use super::{Job, OnPanic, exclude_slow_reads, slow_read_count};
 use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::node::RunError;
-use crate::node::group::snapshot_store::SnapshotStoreHandle;
+use crate::node::group::snapshot_thread::SnapshotStoreHandle;
 use crate::node::process::REQUESTS;
 
 /// The part of execution that is the same on every thread. Its callers only decide when to flush,

@@ -18,7 +18,7 @@ use super::*;
 use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::node::group::execution::OnPanic;
 use crate::node::group::execution::runner::execute_first;
-use crate::node::group::snapshot_store::SnapshotThread;
+use crate::node::group::snapshot_thread::SnapshotThread;
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
 
