@@ -53,8 +53,10 @@
 //! let spawn = |id| Node::spawn(&config, NodeId(id), "counter", Counter::default);
 //! let nodes = [spawn(1)?, spawn(2)?, spawn(3)?];
 //!
-//! // A new cluster has to be initialized once. Later runs continue with its data.
-//! hovercraft::init(&config, std::time::Duration::from_secs(10))?;
+//! // Only the first run initializes the cluster. Later runs continue with its data.
+//! if std::env::args().any(|argument| argument == "--init") {
+//!     hovercraft::init(&config, std::time::Duration::from_secs(10))?;
+//! }
 //!
 //! let mut counter = CounterClient::connect(&config.client_options())?;
 //! let count = counter.add(1)?;
@@ -83,6 +85,7 @@
 //! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
+//! | Watching reads and following feeds | `docs/guide/subscriptions.md` | [`methods`] |
 //! | Expensive requests | `docs/guide/parallel.md` | [`Table::read_view`] |
 //! | Upgrading a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
 //! | Testing | `docs/guide/test-your-service.md` | [`testing`] |
@@ -102,7 +105,7 @@
 //!
 //! | Feature | Enables |
 //! |---|---|
-//! | `program` | `main`, `App`, `Program`, `Command` and `check_versions`. These give your binary a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`. |
+//! | `program` | `main`, `App`, `Program`, `Command` and `check_versions`. These give your binary a command line with `node`, `up`, `demo`, `call`, `data`, `status`, `cluster`, `key`, `doctor` and `record`. |
 //! | `sim` (default) | The `sim` command. Implies `simulator`. |
 //! | `bench` (default) | The `bench` command. |
 //! | `http` (default) | The `http` command. |
@@ -111,7 +114,7 @@
 //! | `tokio` | `AsyncClient` and `feed::AsyncConsumer`. |
 //! | `conformance` | `datapath::Suite`, for testing a datapath. |
 //! | `xdp` | Kernel bypass on Linux, through `datapath = "xdp"` and `datapath::register_xdp`. |
-//! | `unified` (default) | The features that axum and tokio need in our dependencies, so that adding them doesn't rebuild this crate. |
+//! | `unified` | The features that axum and tokio need in our dependencies, so that adding them doesn't rebuild this crate. |
 //! | `opentelemetry` | Exporting spans to a collector. |
 //!
 //! Every feature that adds a command implies `program`. Nodes and blocking clients work without any

@@ -68,9 +68,9 @@ enum Command {
     /// Replace the keys of a running cluster, in three steps.
     ///
     /// Run `add`, `use` and `drop`, in that order. After each step, copy the key file to all
-    /// machines, restart the nodes one at a time, and issue new files to gateways and aggregators.
-    /// Between `use` and `drop`, issue new files to all clients and a new token to Prometheus,
-    /// because their old ones stop working.
+    /// machines, restart the nodes one at a time, restart the archiver, and issue new files to
+    /// gateways, routers and aggregators. Between `use` and `drop`, issue new files to all clients
+    /// and a new token to Prometheus, because their old ones stop working.
     Replace {
         /// Step to perform.
         #[arg(value_enum, value_name = "STEP")]

@@ -29,9 +29,10 @@ use crate::partitioned_kv;
 /// Create a new cluster's data directories from a backup.
 ///
 /// Pass the new cluster's configuration, which needs durability = "os" or "sync". It may list
-/// different nodes and addresses from the old one, and should use a different `group`. If the nodes
-/// are on several machines, run this command on each of them with --id and the same backup. Then
-/// start the nodes. Existing data is never overwritten: the command fails if a node has any.
+/// different nodes and addresses from the old one, and needs a different `group` if it is to run
+/// beside another cluster from the same backup. If the nodes are on several machines, run this
+/// command on each of them with --id and the same backup. Then start the nodes. Existing data is
+/// never overwritten: the command fails if a node has any.
 ///
 /// Given a directory, the command uses its latest backup. It will not choose between backups of
 /// different clusters, and a cluster counts as different after a restore, a recovery or an empty

@@ -5,7 +5,9 @@ use serde_json::json;
 use super::contact::{ClusterConnection, Options};
 use crate::output::Failure;
 
-/// Skip a log entry that makes the service panic.
+/// Skip a log entry at which the nodes have halted.
+///
+/// In format 2, a call that panics on every node just fails, so this is only a last resort.
 ///
 /// The nodes log the index of such an entry. Once it is skipped, no node executes it and its client
 /// receives an error. Every member must answer, and you cannot skip an entry that one of them has
