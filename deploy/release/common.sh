@@ -26,6 +26,8 @@ images_name() { echo "images-$1.tar"; }
 
 # shellcheck disable=SC2034 # for the scripts
 IMAGES=(hovercraft hovercraft-redis)
+# The features of the released binary, in addition to the default ones.
+FEATURES=opentelemetry
 
 # machine_of PROGRAM: prints the architecture of a binary, as `uname -m` names it.
 machine_of() {
@@ -47,11 +49,12 @@ execute() {
     fi
 }
 
-# generate PROGRAM DIRECTORY: writes the man pages and the completions. The binary generates them,
-# so they match its features.
+# generate PROGRAM DIRECTORY: writes the man pages, the completions and the license notices. The
+# binary generates the first two, so they match its features.
 generate() {
     local shell
     execute "$1" manual "$2" >/dev/null
     gzip -9n "$2"/*.1
     for shell in bash fish zsh; do execute "$1" completions $shell >"$2/$shell"; done
+    "$root/deploy/release/notices" "$(machine_of "$1")-unknown-linux-gnu" $FEATURES "$2/third-party"
 }
