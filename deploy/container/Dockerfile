@@ -25,6 +25,9 @@ RUN cargo build --locked --bin "$PROGRAM" $CARGO_OPTIONS \
 FROM scratch AS prebuilt
 COPY --from=build /built /
 
+# A build context with this name fills /usr/share/doc. Releases pass their license notices in it.
+FROM scratch AS doc
+
 # The scripts of deploy/compose need a shell, which the final image doesn't have.
 FROM base AS compose-tools
 ARG PROGRAM
@@ -47,6 +50,7 @@ RUN /make-root /hovercraft /image ${REDIS:+redis-server redis-cli}
 
 FROM scratch
 COPY --from=root /image /
+COPY --from=doc / /usr/share/doc/
 USER 65532:65532
 # Fails the build if the binary needs another architecture or a newer C library.
 RUN ["/usr/bin/hovercraft", "--version"]

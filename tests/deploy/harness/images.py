@@ -21,7 +21,7 @@ CACHED_ARCHIVES = 3
 # No build needs these large parts of the hosts' system.
 UNUSED = """
     usr/*bin/docker* usr/libexec/docker usr/bin/containerd* usr/bin/ctr usr/*bin/runc usr/lib/cni
-    usr/bin/prom* usr/share/doc usr/share/man var/cache/apt/* var/lib/apt/lists/*
+    usr/bin/prom* usr/share/man var/cache/apt/* var/lib/apt/lists/*
 """
 
 
