@@ -624,7 +624,7 @@ fn a_configuration_is_refused_however_it_is_read() {
         (
             "early_commit = true",
             ConfigErrorKind::UnknownKey,
-            "was removed",
+            "unknown key `early_commit`",
         ),
         (
             "mode = 'rfat'",

@@ -45,7 +45,7 @@ Repair: batches | replication/core node/recovery/repair/mod UNPERSISTED_BATCHES_
 Cached entries | replication/core log/read_cache RUNS_MAX
 Deleted ranges | replication/core service/table/gaps BYTES_MAX
 Keys and seeks | replication/engines tables/readers QUEUE_CAPACITY
-Internal datagram | replication/config cluster PACKET_MAX_NETWORK PACKET_MAX_LOOPBACK
+Internal datagram | replication/config cluster/derived PACKET_MAX_NETWORK PACKET_MAX_LOOPBACK
 Datagrams per turn | replication/runtime node/process/mod CLIENT_BUDGET PEER_BUDGET
 Sender salts | transport/r2p2-seal windows OTHER_SALTS_MAX
 Challenges to senders | transport/r2p2-seal protector/mod CONTROL_QUEUE_MAX

@@ -743,8 +743,10 @@ mod tests {
     }
 
     fn cut_off(node: &mut Activity) {
-        node.before.leader = 0;
-        node.now.leader = 0;
+        for report in [&mut node.before, &mut node.now] {
+            report.leader = 0;
+            report.not_ready = Some("it knows no leader".into());
+        }
         node.now.role = "follower".into();
         node.now.is_serving = false;
     }
