@@ -47,6 +47,7 @@ mod samples;
 mod scale;
 #[cfg(target_os = "linux")]
 mod security;
+mod service_samples;
 mod shop;
 mod sim;
 mod stale_stores;

@@ -40,7 +40,7 @@ fn releases() -> Vec<PathBuf> {
 }
 
 /// Unpacks a `.tar.gz` file into a new directory.
-fn unpack(file: &Path) -> Scratch {
+pub(crate) fn unpack(file: &Path) -> Scratch {
     let scratch = Scratch::new();
     let mut tar = Command::new("tar");
     tar.args(["--no-same-owner", "-C", &scratch.path(""), "-xzf"])

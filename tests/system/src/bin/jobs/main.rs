@@ -23,12 +23,14 @@
 //! | `bank` | 1 | a parallel service with accounts |
 //! | `alarms` | 1 | slow timers that are due together |
 //! | `hangs`, `-parallel`, `-embedded` | 1 | calls that hang or overflow the stack |
+//! | `depot`, `vaults` | 1 | a typed and a parallel service, whose data is in the samples |
 //! | `host` | 1 | nests the commands in its own clap parser |
 
 mod alarms;
 mod bank;
 mod desk;
 mod first;
+mod frozen;
 mod hangs;
 mod host;
 mod hosts;
@@ -377,6 +379,8 @@ fn main() -> ExitCode {
         "alarms" => run::<alarms::Alarms>(),
         "desk" => run::<desk::Desk>(),
         "bank" => run::<hovercraft::service::Parallel<bank::Accounts>>(),
+        "depot" => run::<frozen::Depot>(),
+        "vaults" => run::<hovercraft::service::Parallel<frozen::Vault>>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
         "rows-2" => run::<rows::Rows<rows::Second>>(),
         "rows-3" => run::<rows::Rows<rows::Third>>(),
