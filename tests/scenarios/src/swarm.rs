@@ -143,6 +143,8 @@ fn a_waiting_read_that_its_node_refuses_goes_through_the_log() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
+        // False alarm: the operator restarted a node at a new address without `--join`.
+        18_442_245_830_783_582_453,
         // A misplaced copy of a WAL batch made a reader find a replaced entry instead of a new one.
         18_442_241_717_397_148_642,
         // Space was freed, but the WAL used it up before a failed snapshot was retried.

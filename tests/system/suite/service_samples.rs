@@ -172,7 +172,9 @@ fn redis_sample() -> Option<Sample> {
     let is_same_server = String::from_utf8_lossy(&version).contains(" v=7.0.")
         && cfg!(target_os = "linux")
         && env::consts::ARCH == "x86_64";
-    is_same_server.then(|| Sample::new("redis"))
+    let probe = prerequisites::holds(is_same_server, "nodes refuse another server's data");
+    prerequisites::check("redis-7.0-x86-64", probe)?;
+    Some(Sample::new("redis"))
 }
 
 #[test]

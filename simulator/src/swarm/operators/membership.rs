@@ -343,7 +343,12 @@ impl Operator {
                 };
                 if !world.host(id).is_starting() && is_down_or_stale() {
                     world.node_mut(id).kill();
-                    world.node_mut(id).start_with(self.launch);
+                    // A node without a host name needs `--join` at a new address.
+                    let join = world.host(id).has_moved();
+                    world.node_mut(id).start_with(Launch {
+                        join,
+                        ..self.launch
+                    });
                 }
                 Some(task)
             }

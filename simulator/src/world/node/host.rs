@@ -221,6 +221,10 @@ impl Host {
         self.backlog.is_paused()
     }
 
+    pub(crate) fn has_moved(&self) -> bool {
+        self.address_changes > 0
+    }
+
     /// Whether a process is still determining its identity.
     pub fn is_starting(&self) -> bool {
         self.startup_process.is_some()
