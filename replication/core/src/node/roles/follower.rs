@@ -292,6 +292,12 @@ impl Follower {
     ) -> Option<(Append, PreparedAppend)> {
         let now = cx.now;
         let raft = cx.raft;
+        verify!(!raft.is_leader(), "only a follower takes Appends");
+        verify!(
+            append.entries_term <= raft.term(),
+            "entries of term {} reach the log before that term is adopted",
+            append.entries_term
+        );
 
         // An empty Append takes no space, and we may need it to verify our log.
         if !append.entries.0.is_empty() && is_full {
@@ -386,6 +392,7 @@ impl Follower {
         cx: &mut Context<'_>,
     ) {
         let rest = &append.entries.0[available..];
+        verify!(!rest.is_empty(), "only entries without bodies wait");
         let prev = append.prev + available as u64;
         let missing: Vec<_> = rest
             .iter()
@@ -430,6 +437,13 @@ impl Follower {
         bodies: &mut Bodies,
         out: &mut Outbox,
     ) {
+        let raft = replica.raft();
+        verify!(
+            raft.verified() <= raft.log().last(),
+            "entry {} is verified, but not in the log",
+            raft.verified()
+        );
+
         // Inline bodies bypass the unordered set's limits, so they can't stay if Raft refused the
         // entries.
         for identity in &prepared.new_inline_bodies {
@@ -593,6 +607,10 @@ impl Follower {
         heartbeat: &Heartbeat,
         replica: &mut Replica,
     ) {
+        verify!(
+            replica.raft().other_leader().is_some(),
+            "a heartbeat is handled before its sender is followed"
+        );
         self.term_state.heard_multicast_heartbeat |= !heartbeat.is_copy;
         self.apply_notice(heartbeat.commit, replica);
 
@@ -828,9 +846,18 @@ impl Follower {
         peers: &Peers,
         cx: &mut Context<'_>,
     ) {
-        let Some(leader) = cx.raft.other_leader() else {
-            return;
-        };
+        let leader = (cx.raft.other_leader()).expect("`poll_ack` has found a leader");
+        // The leader counts `matched` towards a commit, so a wrong value could lose a write.
+        assert!(
+            ack.matched <= cx.raft.log().last(),
+            "acknowledging entry {}, which is not in the log",
+            ack.matched
+        );
+        verify!(
+            ack.matched <= cx.raft.verified().min(cx.raft.persisted()),
+            "acknowledging entry {}, which is unverified or not on disk",
+            ack.matched
+        );
 
         self.term_state.heartbeat_ack_due = false;
         self.term_state.heard_multicast_heartbeat = false;
@@ -912,6 +939,11 @@ impl Follower {
     ) -> AppendAck {
         let now = cx.now;
         let raft = cx.raft;
+        verify!(
+            execution.applied() <= raft.commit(),
+            "entry {} is applied, but not committed",
+            execution.applied()
+        );
 
         cx.counters().acks_sent += 1;
         self.term_state.ack_due = false;
