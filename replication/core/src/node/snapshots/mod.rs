@@ -827,6 +827,13 @@ impl Snapshots {
                         min_index = min,
                         "preparing a snapshot for a member"
                     );
+                    if cx.raft.leader().is_none() && execution.may_lack_verdicts(cx.raft.log()) {
+                        tracing::warn!(
+                            node = %self.config.me.node(), peer = %from.node(),
+                            "a member needs a snapshot, but a new build takes none until there is \
+                             a leader. If none is elected, restart this node with its previous build"
+                        );
+                    }
                 }
                 self.add_requested_index(min);
             }
