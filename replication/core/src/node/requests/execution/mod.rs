@@ -1273,6 +1273,37 @@ mod tests {
     }
 
     #[test]
+    fn a_stop_does_not_wait_for_a_hash_between_an_entry_and_its_verdict() {
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct Fields(u64);
+        impl crate::Service for Fields {
+            unit_requests!();
+        }
+        let versions = crate::service::Versions::of::<Fields>("fields").unwrap();
+        let mut parts = Parts::following(|config| config.service = Arc::new(versions));
+        parts.execution.divergence.set_format(crate::Format::NEWEST);
+        parts.extend(blanks(1));
+        let is_ready = |parts: &mut Parts| {
+            let divergence = &mut parts.execution.divergence;
+            divergence.store_fields_for_stop(1, &mut parts.out)
+        };
+        assert!(!is_ready(&mut parts));
+
+        let verdict = settings().with_skip(1, Skip::FIRST).unwrap();
+        parts.extend(vec![settings_entry(&verdict)]);
+        let digest = StateDigest {
+            index: 1,
+            version: 1,
+            replies: 7,
+            state: None,
+            is_table_hash: false,
+            fields: crate::applier::FieldDigest::Skipped,
+        };
+        assert!(!parts.execution.share_digest(digest, &[], context!(parts)));
+        assert!(is_ready(&mut parts));
+    }
+
+    #[test]
     fn a_service_that_has_panicked_starts_again_only_when_the_group_skips_the_entry() {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
