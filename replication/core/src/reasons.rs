@@ -3,7 +3,8 @@
 //! A response's status says whether the request was executed: REFUSED means no, and SERVICE ERROR
 //! yes. The start of its body gives the reason.
 //!
-//! Replicas cache and hash these texts like replies, so changing one makes builds diverge.
+//! Released clients match these texts, so they must not change. The rest of a message may, because
+//! replicas cache only its code (`service/error_code.rs`).
 
 /// Refusal prefix for a write with a read-only key.
 pub const READ_ONLY_KEY: &str = "this client's key is read-only";

@@ -33,7 +33,6 @@ mod pipeline;
 mod queue;
 mod reader;
 mod reads;
-mod refusal;
 mod replicated;
 mod reply_writer;
 mod retransmitter;
@@ -50,36 +49,23 @@ mod waits;
 mod work;
 mod writes;
 
-use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::wire::{ClientKey, ReplyStatus, Session};
-use r2p2::{Address, Handle, Instant};
+use r2p2::{Address, Instant};
 
-use crate::Format;
 pub use crate::applier::digests::{FieldDigest, StateDigest};
 use crate::id::{LogIndex, NodeId};
-use crate::log::entry::{Bundling, Credential, Entry, EntryKind, RequestHead};
-use crate::log::settings::{Settings, Skip};
-use crate::log::tick_entry::TickEntry;
-use crate::membership::Membership;
+use crate::log::settings::Settings;
 use crate::panics::{catch, watch_locations};
-use crate::reasons::{SKIPPED, WRITE_FAILED};
 pub use crate::restore::RestoreError;
 pub use crate::service::events::{MESSAGE_BYTES_MAX, message_bytes_max};
 use crate::service::table::{Meter, scope};
-use crate::service::wakes::{self, Recording};
-use crate::service::{
-    Caller, Descriptor, Machine, QueryContext, Reply, Rules, SnapshotView, Timers, ViewOffer,
-    time_use,
-};
-use crate::session::{Admission, Compatibility, Lookup, SessionTable};
-use crate::snapshot::SnapshotInfo;
-use crate::table::stream::{self, Destination};
-use crate::table::{ByteTable, Store};
-use beacon::show;
+use crate::service::{Machine, Reply, Timers};
+use crate::session::SessionTable;
+use crate::table::Store;
+use crate::table::stream::Destination;
 pub use beacon::{Beacon, CallId, GivenUp, Running};
 pub use call_history::{CallHistory, FINISHED_CALLS_MAX, FinishedCalls, Interruption, LastRun};
 use calls::Calls;
@@ -87,10 +73,8 @@ pub use calls::{Call, CallFailure, CallerKey, CountedMethod, MethodCounters};
 pub use config::ApplierConfig;
 pub use direct_read::{DirectRead, ExecutedReads};
 pub use effect::{ApplierCounters, Effect};
-use failure::Panic;
 pub use failure::{ApplyPanic, Cause, Failure, Halt};
 pub use frozen::{Frozen, read_clock};
-use frozen::{Head, StoreVersion};
 use health::Health;
 pub(crate) use inspection::AdminReplyTo;
 pub use inspection::Inspection;
@@ -98,13 +82,12 @@ pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply
 use pipeline::Pipeline;
 pub use queue::{Completion, Overlap, Queued, Step, Tag, WorkQueue};
 pub use r2p2::wire::MESSAGE_COST;
-use reader::{Finished, ReadResult, Reader};
 pub use replicated::ApplyReport;
-use replicated::{EntryContext, Replicated};
-use reply_writer::{NatRedirect, ReplyWriter, Response};
+use replicated::Replicated;
+use reply_writer::ReplyWriter;
 pub use running_reads::RunningReads;
 pub(crate) use running_reads::{MethodTag, QueuedRead, ReadName};
-use scheduler::{BorrowedApplier, NextAction, Plan, Retired, Route, Scheduler, Started};
+use scheduler::Scheduler;
 pub use scheduler::{Job, SchedulerAction, Ticket, WINDOW_MAX, poll_time};
 use slow_reads::SlowReads;
 pub(crate) use slow_reads::WAITING_MAX as WAITS_FOR_VIEWS_MAX;

@@ -75,7 +75,6 @@ impl Applier {
         if self.running_reads.refuses(method) {
             return self.count_effect(Effect::ReadElsewhere);
         }
-        self.running_reads.set_method(method);
 
         let index = self.applied();
         let sessions = self.sessions();
@@ -85,7 +84,7 @@ impl Applier {
             sessions.caller(request),
         );
         let reply = self.reply_writer.cleared_reply();
-        self.running_reads.enter(request);
+        self.running_reads.start(request, method);
         if let Some(recording) = read.recording() {
             wakes::begin(recording);
         }

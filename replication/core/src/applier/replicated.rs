@@ -950,7 +950,7 @@ impl Replicated {
     ) {
         let index = operation.index;
         let status = status_of(reply);
-        let body = reply.as_bytes();
+        let body = reply.cached(self.settings.service.format());
         let cached_hash = match (session_handle, operation.entry.request.session) {
             (Some(session), Some(Session { seq, .. })) => {
                 self.sessions.record_in(session, (seq, index), status, body)

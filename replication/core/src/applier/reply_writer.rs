@@ -12,8 +12,9 @@ use super::{ApplierConfig, ApplierCounters, Transmit};
 use crate::id::{ClusterId, LogIndex};
 use crate::log::entry::{Bundling, RequestHead};
 use crate::log::settings::Settings;
-use crate::reasons::{REASON_EVICTED, REPLY_TOO_LARGE};
+use crate::reasons::REASON_EVICTED;
 use crate::service::Reply;
+use crate::service::error_code::ErrorCode;
 use crate::session::{CachedReply, Remembered, Sender, SessionTable};
 
 const REPLY_FITS_MESSAGE: &str = "reply_max is at most what fits packets of packet_max bytes";
@@ -94,9 +95,7 @@ impl HeaderFields {
         }
     }
 
-    /// For the reply to an update, from which an older session learns that it may use *after*.
-    pub(super) fn with_order(self, keeps_order: bool) -> Self {
-        let after = keeps_order.then_some(0);
+    pub(super) const fn with_after(self, after: Option<u16>) -> Self {
         Self { after, ..self }
     }
 
@@ -146,7 +145,7 @@ impl<'a> Response<'a> {
     /// If the cached reply was evicted, its index is lost. `latest` is sent as an upper bound,
     /// because the client's position must cover every write that it knows was executed.
     pub(super) fn for_duplicate(
-        remembered: &'a Remembered,
+        remembered: &'a mut Remembered,
         latest: LogIndex,
         counters: &mut ApplierCounters,
     ) -> Self {
@@ -155,11 +154,18 @@ impl<'a> Response<'a> {
                 index,
                 status,
                 body,
-            }) => Self {
-                index: Some(*index),
-                status: *status,
-                body,
-            },
+            }) => {
+                if status.is_some()
+                    && let Some(text) = ErrorCode::text_of(body)
+                {
+                    *body = text.into();
+                }
+                Self {
+                    index: Some(*index),
+                    status: *status,
+                    body,
+                }
+            }
             Remembered::Refused => Self {
                 index: None,
                 status: Some(ReplyStatus::Refused),
@@ -527,10 +533,8 @@ pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
 fn fail_too_long(reply: &mut Reply, counters: &mut ApplierCounters) {
     // The status TOO LARGE would wrongly imply that the request wasn't executed.
     counters.replies_too_long += 1;
-    reply.fail(&format!(
-        "{REPLY_TOO_LARGE}is longer than the limit of {} bytes",
-        reply.remaining()
-    ));
+    let limit = reply.remaining();
+    reply.answer_with(&ErrorCode::ReplyTooLong { limit });
 }
 
 pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {

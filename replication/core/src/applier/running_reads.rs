@@ -2,8 +2,8 @@
 //! docs/internals/protocol/slow-reads.md.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::Work;
 use crate::id::LogIndex;
@@ -12,7 +12,7 @@ use crate::mixing::mix_bytes;
 use crate::panics::lock;
 
 /// Names a session's read across retransmissions, whether or not it is part of a bundle.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct ReadName {
     /// Anyone can guess a session id, so the name includes the client's key.
     key: u64,
@@ -44,7 +44,7 @@ impl ReadName {
 }
 
 /// A hash of a method's name, which is the same in every build and on every node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct MethodTag(pub(crate) u64);
 
 impl MethodTag {
@@ -71,163 +71,106 @@ pub struct RunningReads(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The latest read on the applier's own thread, and whether it is still running. Every read
-    /// writes these five, so they aren't behind a lock.
-    key: AtomicU64,
-    client: AtomicU64,
-    seq: AtomicU64,
-    method: AtomicU64,
+    /// Nobody holds this lock across a call, so neither thread waits for the other's work.
+    state: Mutex<State>,
+    /// Whether the latest read is still running. Only set under the lock, so that it never vouches
+    /// for an earlier read.
     is_blocking: AtomicBool,
-    /// Reads that have borrowed partitions. Bounded by the scheduler's window.
-    in_jobs: Mutex<Vec<(ReadName, MethodTag)>>,
-    /// Reads that have a view or wait for one. Bounded by the limits on those.
-    on_views: Mutex<Vec<ReadName>>,
-    /// Those that a worker has begun. Bounded by the workers.
-    begun_on_views: Mutex<Vec<ReadName>>,
-    /// Those that no client asks about any more. Bounded by the node's retried reads.
-    abandoned: Mutex<BTreeSet<ReadName>>,
-    /// The copies that must not start. Bounded by the applier's queue.
-    withdrawn: Mutex<BTreeSet<QueuedRead>>,
-    /// Lets every other read avoid that lock.
-    has_withdrawn: AtomicBool,
-    /// The methods that must not start. Bounded by what the members report.
-    refused: Mutex<BTreeSet<MethodTag>>,
-    /// Lets every read avoid that lock.
-    has_refused: AtomicBool,
+    /// Whether anything is withdrawn or refused. Lets every other read avoid asking.
+    has_vetoes: AtomicBool,
 }
 
+#[derive(Debug, Default)]
+struct State {
+    /// The read that last started on the applier's own thread.
+    latest: ReadName,
+    latest_method: MethodTag,
+    /// Reads that have borrowed partitions. Bounded by the scheduler's window.
+    in_jobs: Vec<(ReadName, MethodTag)>,
+    /// Reads that have a view or wait for one. Bounded by the limits on those.
+    on_views: Vec<ReadName>,
+    /// Those that a worker has begun. Bounded by the workers.
+    begun_on_views: Vec<ReadName>,
+    /// Those that no client asks about any more. Bounded by the node's retried reads.
+    abandoned: BTreeSet<ReadName>,
+    /// The copies that must not start. Bounded by the applier's queue.
+    withdrawn: BTreeSet<QueuedRead>,
+    /// The methods that must not start. Bounded by what the members report.
+    refused: BTreeSet<MethodTag>,
+}
+
+/// The applier's side.
 impl RunningReads {
-    /// Records the read that occupies the applier's thread. The applier does that itself, so only
-    /// a driver in virtual time needs to call this.
+    /// Records the read that occupies the applier's thread, until [`leave`](Self::leave).
     #[inline]
-    pub fn enter(&self, request: &RequestHead) {
-        let name = ReadName::of(request);
-        self.0.key.store(name.key, Ordering::Relaxed);
-        self.0.client.store(name.client, Ordering::Relaxed);
-        self.0.seq.store(name.seq, Ordering::Relaxed);
+    pub(super) fn start(&self, request: &RequestHead, method: MethodTag) {
+        let mut state = self.state();
+        state.latest = ReadName::of(request);
+        state.latest_method = method;
         self.0.is_blocking.store(true, Ordering::Relaxed);
     }
 
-    /// Undoes [`enter`](Self::enter).
+    /// Records the method for [`enter`](Self::enter).
+    pub(super) fn set_method(&self, method: MethodTag) {
+        self.state().latest_method = method;
+    }
+
+    /// Records a read whose time is passing in a driver with virtual time, before the applier gets
+    /// it.
+    pub fn enter(&self, request: &RequestHead) {
+        let method = self.state().latest_method;
+        self.start(request, method);
+    }
+
+    /// Records that no read occupies the applier's thread.
     #[inline]
     pub fn leave(&self) {
         self.0.is_blocking.store(false, Ordering::Relaxed);
     }
 
-    /// Records the method of the read that is about to [enter](Self::enter).
-    #[inline]
-    pub(super) fn set_method(&self, method: MethodTag) {
-        self.0.method.store(method.0, Ordering::Relaxed);
-    }
-
     pub(super) fn add_job(&self, request: &RequestHead, method: MethodTag) {
-        lock(&self.0.in_jobs).push((ReadName::of(request), method));
+        self.state().in_jobs.push((ReadName::of(request), method));
     }
 
     pub(super) fn remove_job(&self, request: &RequestHead) {
-        let mut jobs = lock(&self.0.in_jobs);
+        let jobs = &mut self.state().in_jobs;
         if let Some(position) = jobs.iter().position(|job| job.0 == ReadName::of(request)) {
             jobs.swap_remove(position);
         }
     }
 
-    /// Returns the reads that writes may have to wait for.
-    pub(crate) fn in_the_way(&self) -> Vec<(ReadName, MethodTag)> {
-        let mut reads = lock(&self.0.in_jobs).clone();
-        if self.is_blocking() {
-            let method = MethodTag(self.0.method.load(Ordering::Relaxed));
-            reads.push((self.latest(), method));
-        }
-        reads
+    pub(super) fn set_on_views<'a>(&self, requests: impl Iterator<Item = &'a RequestHead>) {
+        let state = &mut *self.state();
+        state.on_views.clear();
+        state.on_views.extend(requests.map(ReadName::of));
+        state
+            .begun_on_views
+            .retain(|begun| state.on_views.contains(begun));
     }
 
     /// The read counts as begun until the applier has replied, so that it's never withdrawn.
     pub(super) fn begin_on_view(&self, name: ReadName) {
-        lock(&self.0.begun_on_views).push(name);
+        self.state().begun_on_views.push(name);
     }
 
-    /// Like [`contains`](Self::contains), but without the reads that wait for a view or a worker.
-    pub(crate) fn has_begun(&self, name: ReadName) -> bool {
-        self.blocks_writes(name) || lock(&self.0.begun_on_views).contains(&name)
-    }
-
-    pub(crate) fn set_refused(&self, methods: BTreeSet<MethodTag>) {
-        let has_refused = !methods.is_empty();
-        *lock(&self.0.refused) = methods;
-        self.0.has_refused.store(has_refused, Ordering::Relaxed);
-    }
-
-    /// Whether the node is having the reads of any method dropped, so that one member stays free.
-    pub fn is_refusing(&self) -> bool {
-        self.0.has_refused.load(Ordering::Relaxed)
+    pub(super) fn is_abandoned(&self, request: &RequestHead) -> bool {
+        self.state().abandoned.contains(&ReadName::of(request))
     }
 
     /// Whether a client's read of `method` must be dropped without a reply.
     #[inline]
     pub(crate) fn refuses(&self, method: MethodTag) -> bool {
-        self.0.has_refused.load(Ordering::Relaxed) && self.find_refused(method)
+        self.is_vetoed(|state| state.refused.contains(&method))
     }
 
-    #[cold]
-    fn find_refused(&self, method: MethodTag) -> bool {
-        lock(&self.0.refused).contains(&method)
-    }
-
-    pub(super) fn set_on_views<'a>(&self, requests: impl Iterator<Item = &'a RequestHead>) {
-        let mut names = lock(&self.0.on_views);
-        names.clear();
-        names.extend(requests.map(ReadName::of));
-        lock(&self.0.begun_on_views).retain(|begun| names.contains(begun));
-    }
-
-    /// The number of reads that have a view or wait for one.
-    pub(crate) fn count_on_views(&self) -> usize {
-        lock(&self.0.on_views).len()
-    }
-
-    pub(crate) fn set_abandoned(&self, name: ReadName, is_abandoned: bool) {
-        let mut abandoned = lock(&self.0.abandoned);
-        if is_abandoned {
-            abandoned.insert(name);
-        } else {
-            abandoned.remove(&name);
-        }
-    }
-
-    pub(super) fn is_abandoned(&self, request: &RequestHead) -> bool {
-        lock(&self.0.abandoned).contains(&ReadName::of(request))
-    }
-
-    /// Whether a read occupies the applier's thread.
-    pub(crate) fn is_blocking(&self) -> bool {
-        self.0.is_blocking.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn withdraw(&self, copy: QueuedRead) {
-        lock(&self.0.withdrawn).insert(copy);
-        self.0.has_withdrawn.store(true, Ordering::Relaxed);
-    }
-
-    /// Forgets the withdrawn copies up to the `applied` entry and the `last_direct` read.
-    pub(crate) fn forget_withdrawn(&self, applied: LogIndex, last_direct: u64) {
-        let mut withdrawn = lock(&self.0.withdrawn);
-        withdrawn.retain(|copy| match *copy {
-            QueuedRead::Direct(number) => number > last_direct,
-            QueuedRead::Logged(index, _) => index > applied,
-        });
-        self.0
-            .has_withdrawn
-            .store(!withdrawn.is_empty(), Ordering::Relaxed);
+    /// Whether the node is having the reads of any method dropped, so that one member stays free.
+    pub fn is_refusing(&self) -> bool {
+        self.is_vetoed(|state| !state.refused.is_empty())
     }
 
     #[inline]
     pub(crate) fn is_withdrawn(&self, copy: QueuedRead) -> bool {
-        self.0.has_withdrawn.load(Ordering::Relaxed) && self.find_withdrawn(copy)
-    }
-
-    #[cold]
-    fn find_withdrawn(&self, copy: QueuedRead) -> bool {
-        lock(&self.0.withdrawn).contains(&copy)
+        self.is_vetoed(|state| state.withdrawn.contains(&copy))
     }
 
     /// Whether the next operation of `work` is a read that the node has withdrawn.
@@ -244,21 +187,94 @@ impl RunningReads {
         }
     }
 
-    /// The read that last started on the applier's thread.
-    pub(crate) fn latest(&self) -> ReadName {
-        ReadName {
-            key: self.0.key.load(Ordering::Relaxed),
-            client: self.0.client.load(Ordering::Relaxed),
-            seq: self.0.seq.load(Ordering::Relaxed),
+    #[inline]
+    fn is_vetoed(&self, ask: impl FnOnce(&State) -> bool) -> bool {
+        self.0.has_vetoes.load(Ordering::Relaxed) && {
+            std::hint::cold_path();
+            ask(&self.state())
         }
     }
 
-    pub(crate) fn contains(&self, name: ReadName) -> bool {
-        name.seq != 0 && (self.blocks_writes(name) || lock(&self.0.on_views).contains(&name))
+    #[inline]
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.0.state)
+    }
+}
+
+/// The node's side.
+impl RunningReads {
+    /// Whether a read occupies the applier's thread.
+    pub(crate) fn is_blocking(&self) -> bool {
+        self.0.is_blocking.load(Ordering::Relaxed)
     }
 
-    fn blocks_writes(&self, name: ReadName) -> bool {
-        (self.is_blocking() && name == self.latest())
-            || lock(&self.0.in_jobs).iter().any(|job| job.0 == name)
+    /// The read that last started on the applier's thread.
+    pub(crate) fn latest(&self) -> ReadName {
+        self.state().latest
+    }
+
+    /// Returns the reads that writes may have to wait for.
+    pub(crate) fn in_the_way(&self) -> Vec<(ReadName, MethodTag)> {
+        self.in_the_way_of(&self.state()).collect()
+    }
+
+    pub(crate) fn contains(&self, name: ReadName) -> bool {
+        let state = self.state();
+        !name.is_sessionless()
+            && (self.blocks_writes(&state, name) || state.on_views.contains(&name))
+    }
+
+    /// Like [`contains`](Self::contains), but without the reads that wait for a view or a worker.
+    pub(crate) fn has_begun(&self, name: ReadName) -> bool {
+        let state = self.state();
+        self.blocks_writes(&state, name) || state.begun_on_views.contains(&name)
+    }
+
+    /// The number of reads that have a view or wait for one.
+    pub(crate) fn count_on_views(&self) -> usize {
+        self.state().on_views.len()
+    }
+
+    pub(crate) fn set_abandoned(&self, name: ReadName, is_abandoned: bool) {
+        let abandoned = &mut self.state().abandoned;
+        if is_abandoned {
+            abandoned.insert(name);
+        } else {
+            abandoned.remove(&name);
+        }
+    }
+
+    pub(crate) fn set_refused(&self, methods: BTreeSet<MethodTag>) {
+        self.change_vetoes(|state| state.refused = methods);
+    }
+
+    pub(crate) fn withdraw(&self, copy: QueuedRead) {
+        self.change_vetoes(|state| _ = state.withdrawn.insert(copy));
+    }
+
+    /// Forgets the withdrawn copies up to the `applied` entry and the `last_direct` read.
+    pub(crate) fn forget_withdrawn(&self, applied: LogIndex, last_direct: u64) {
+        self.change_vetoes(|state| {
+            state.withdrawn.retain(|copy| match *copy {
+                QueuedRead::Direct(number) => number > last_direct,
+                QueuedRead::Logged(index, _) => index > applied,
+            });
+        });
+    }
+
+    fn change_vetoes(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        change(&mut state);
+        let has_vetoes = !state.withdrawn.is_empty() || !state.refused.is_empty();
+        self.0.has_vetoes.store(has_vetoes, Ordering::Relaxed);
+    }
+
+    fn blocks_writes(&self, state: &State, name: ReadName) -> bool {
+        self.in_the_way_of(state).any(|(read, _)| read == name)
+    }
+
+    fn in_the_way_of(&self, state: &State) -> impl Iterator<Item = (ReadName, MethodTag)> {
+        let latest = (self.is_blocking()).then_some((state.latest, state.latest_method));
+        state.in_jobs.iter().copied().chain(latest)
     }
 }

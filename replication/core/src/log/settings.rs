@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use r2p2::wire::{ClientKey, KeyEpochs, Session, SessionTerms};
+use r2p2::wire::{ClientKey, KeyEpochs, SessionTerms};
 
 use crate::Format;
 use crate::id::{ClusterId, LogIndex};
@@ -139,19 +139,15 @@ impl Settings {
         self.service.format() > Format::FIRST
     }
 
+    /// The *after* extension of the replies to openings and updates, from which a session learns
+    /// that it may use that extension itself.
+    pub(crate) fn order_signal(&self) -> Option<u16> {
+        self.keeps_order().then_some(0)
+    }
+
     /// Whether all members understand [`ReadQuery::awaits_commits`](crate::message::ReadQuery).
     pub(crate) fn can_await_commits(&self) -> bool {
         self.service.format() > Format::FIRST
-    }
-
-    /// The session extension of the reply to `request`, which has opened session `client`.
-    pub(crate) fn opened_session(&self, client: u64, request: Session) -> Session {
-        let keeps_order = u64::from(self.keeps_order()) * Session::KEEPS_ORDER;
-        Session {
-            client,
-            seq: request.seq,
-            first_unacked: request.first_unacked | keeps_order,
-        }
     }
 
     /// The active version, or 0 until an entry sets it.

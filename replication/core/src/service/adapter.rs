@@ -20,6 +20,7 @@ use bytes::Bytes;
 use super::BoxError;
 use super::codec::{self, DecodeError, Encoding, decode, decode_request, encode_reply};
 use super::data::{Data, Detail};
+use super::error_code::ErrorCode;
 use super::idempotency::{IdempotencyKeys, KeyUsage, KeyedWrite};
 use super::parallel::Filter;
 use super::rollback::{Call, Rollback};
@@ -617,15 +618,10 @@ fn repeat_write<S: Service>(
     }
 }
 
-/// The refusal's text is replicated state that old and new binaries must agree on, so it doesn't
-/// say whether the request is undecodable or just too new.
 #[cold]
 pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
-    reply.refuse(&format!(
-        "the active service version, {}, does not know this request. If an upgrade is in \
-         progress, retry when it completes",
-        context.version()
-    ));
+    let version = context.version();
+    reply.answer_with(&ErrorCode::UnknownRequest { version });
 }
 
 /// Executes a request that the leader classified as a read, or fails it if this binary considers it

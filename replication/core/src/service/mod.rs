@@ -18,6 +18,7 @@ mod codec;
 mod context;
 #[doc(hidden)]
 pub mod data;
+pub(crate) mod error_code;
 pub(crate) mod events;
 mod idempotency;
 mod interface;

@@ -1,4 +1,6 @@
-use crate::reasons::{QUERY_PANICKED, WRITE_PRESUMED_FAILED};
+use super::error_code::ErrorCode;
+use crate::Format;
+use crate::reasons::QUERY_PANICKED;
 
 /// A size-limited buffer into which a state machine writes its reply.
 ///
@@ -14,6 +16,8 @@ pub struct Reply {
     was_rebuilt: bool,
     /// The message of the last read that panicked, which is never sent.
     panic: Box<str>,
+    /// The [cached form](ErrorCode::to_cached) of the last error, or empty if that was the service's.
+    code: Vec<u8>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,6 +42,7 @@ impl Reply {
             kind: Kind::Success,
             was_rebuilt: false,
             panic: Box::default(),
+            code: Vec::new(),
         }
     }
 
@@ -93,8 +98,28 @@ impl Reply {
         &self.panic
     }
 
-    pub(crate) fn fail_as_presumed(&mut self) {
-        self.replace(Kind::Error, WRITE_PRESUMED_FAILED);
+    /// Replaces the reply with one of the framework's own errors.
+    #[cold]
+    pub(crate) fn answer_with(&mut self, code: &ErrorCode) {
+        let kind = if code.is_refusal() {
+            Kind::Refusal
+        } else {
+            Kind::Error
+        };
+        self.replace(kind, &code.to_string());
+        self.code = code.to_cached(self.limit);
+    }
+
+    /// Returns what replicas cache and hash for this reply.
+    #[inline]
+    pub(crate) fn cached(&self, format: Format) -> &[u8] {
+        let is_error = self.failed() || self.refused();
+        // The cache holds nothing above the limit, which an argument can exceed.
+        if is_error && format != Format::FIRST && (1..=self.limit).contains(&self.code.len()) {
+            &self.code
+        } else {
+            &self.bytes
+        }
     }
 
     pub(super) fn mark_rebuilt(&mut self) {
@@ -157,6 +182,7 @@ impl Reply {
         self.clear();
         self.write(&text.as_bytes()[..self.limit.min(text.len())]);
         self.kind = kind;
+        self.code.clear();
     }
 
     pub(crate) fn set_limit(&mut self, limit: usize) {

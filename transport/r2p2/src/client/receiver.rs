@@ -286,8 +286,7 @@ impl Receiver {
             return;
         }
 
-        let terms = response.extensions.session.map_or(0, |it| it.first_unacked);
-        if terms & wire::Session::KEEPS_ORDER != 0
+        if response.extensions.after.is_some()
             && let Some(session) = sessions.table.get_mut(client)
         {
             session.set_keeps_order();

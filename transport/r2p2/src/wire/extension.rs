@@ -41,7 +41,7 @@ pub struct Extensions {
     pub bundle: Option<u8>,
     /// In an ordered write, how far its seq is above that of the write that it must follow, or 0 if
     /// that one has been acknowledged. In a DROP, it says that the write has arrived too early.
-    /// In the reply to a session update, it says that all servers obey it.
+    /// In the reply that opens or updates a session, it says that all servers obey it.
     pub after: Option<u16>,
     /// Makes a direct read wait for news.
     pub wait: Option<Wait>,
@@ -71,10 +71,6 @@ pub struct Session {
 impl Session {
     /// Maximum number of a session update, such as a keep-alive.
     pub const UPDATE_NUMBER_MAX: u32 = u32::MAX >> 1;
-
-    /// Set in `first_unacked` of the reply that opens a session, if all servers obey
-    /// [`Extensions::after`].
-    pub const KEEPS_ORDER: u64 = 1 << 62;
 
     /// The seqs of [waiting](Wait) reads start here. No server lets such a seq into its log.
     pub const FIRST_WAITING_SEQ: u64 = 1 << 63;

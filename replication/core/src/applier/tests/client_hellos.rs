@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::*;
+use crate::applier::writes::control::explain_rejection;
 use crate::log::entry::Credential;
 use crate::reasons::READ_ONLY_KEY;
 use crate::service::{ClientHello, Migration, Service, SessionEnd, Typed, decode, encode};
@@ -204,13 +205,12 @@ fn an_incompatible_client_is_refused_and_told_the_difference() {
 fn the_reply_to_a_client_hello_is_not_much_longer_than_it() {
     let mut group = Group::running::<first::Greeter>();
     let active = &group.nodes[0].settings().service;
-    assert_eq!(
-        refusal::incompatible_client_hello(4, &"d".repeat(999), active).len(),
-        260
+    assert_eq!(explain_rejection(4, &"d".repeat(999), active).len(), 260);
+    assert!(
+        [4, 5]
+            .iter()
+            .all(|len| { explain_rejection(*len, &"ä".repeat(999), active).ends_with('ä') })
     );
-    assert!([4, 5].iter().all(|len| {
-        refusal::incompatible_client_hello(*len, &"ä".repeat(999), active).ends_with('ä')
-    }));
     assert!(group.introduce(named("kv")).1.ends_with("`kv`"));
 }
 

@@ -1,3 +1,5 @@
+use r2p2::wire::ClientKey;
+
 use super::*;
 
 #[test]

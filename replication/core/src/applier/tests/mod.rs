@@ -15,16 +15,17 @@ mod workers;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus};
+use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus, Session};
 use r2p2::{DigestKey, Instant};
 
 use super::*;
+use crate::Format;
 use crate::id::ClusterId;
-use crate::log::entry::identity;
+use crate::log::entry::{Entry, EntryKind, RequestHead, identity};
 use crate::log::settings::Skip;
-use crate::log::tick_entry::SessionUpdate;
+use crate::log::tick_entry::{SessionUpdate, TickEntry};
 use crate::mixing::mix_bytes;
-use crate::service::{BoxError, Class, ClientId, Context, StateMachine};
+use crate::service::{BoxError, Class, ClientId, Context, Descriptor, QueryContext, StateMachine};
 
 /// Appends to a string, and panics or fails on demand.
 #[derive(Debug, Default)]

@@ -1,4 +1,5 @@
 use super::*;
+use crate::session::{Lookup, Remembered};
 
 #[test]
 fn a_session_id_is_the_index_of_its_entry() {
@@ -315,5 +316,36 @@ fn a_direct_read_cannot_borrow_the_session_of_another_key() {
             .unwrap();
         let reply = only(packets);
         assert_eq!((reply.extensions.status, &reply.body[..]), (status, seen));
+    }
+}
+
+#[test]
+fn format_2_caches_an_errors_code_and_still_retransmits_its_text() {
+    const TEXT: &[u8] = b"executed, but the reply is longer than the limit of 100 bytes";
+
+    for (format, cached) in [
+        (Format::FIRST, TEXT),
+        (Format::NEWEST, &[0xff, 12, 100, 100]),
+    ] {
+        let mut group = Group::with(|config| {
+            config.settings.service = Arc::new(config.settings.service.with_format(format));
+            config.settings.reply_max = 100;
+        });
+        let session = group.open();
+        let write = group.request(1, Some((session, 1, 1)), "long 101");
+        let first = only(group.apply(write.clone()).1);
+        assert_eq!(first.body, TEXT);
+
+        let Lookup::Executed(Remembered::Reply(reply)) =
+            group.nodes[1].sessions().lookup(session, 0, 1)
+        else {
+            panic!("the reply is cached");
+        };
+        assert_eq!(reply.body, cached);
+
+        let from_cache = only(group.resend_reply(2, &write.0.request).1);
+        let duplicate = only(group.apply(write).1);
+        assert_eq!(from_cache.contents(), first.contents());
+        assert_eq!(duplicate.contents(), first.contents());
     }
 }

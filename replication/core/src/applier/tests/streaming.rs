@@ -1,11 +1,11 @@
 //! Snapshots of a service that writes and reads its state in pieces.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 
-use crate::service::BoxError;
 use r2p2::Digest;
 
 use super::*;
+use crate::service::{BoxError, SnapshotView};
 use crate::session::SnapshotError;
 
 #[test]

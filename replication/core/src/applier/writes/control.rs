@@ -9,12 +9,20 @@ use r2p2::wire::{ReplyStatus, Session};
 use crate::applier::failure::Panic;
 use crate::applier::replicated::EntryContext;
 use crate::applier::reply_writer::Response;
-use crate::applier::{Applier, Committed, Effect, TimerRun, Transmit, refusal};
+use crate::applier::{Applier, Committed, Effect, TimerRun, Transmit};
 use crate::log::entry::{Credential, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
+use crate::service::Descriptor;
+use crate::service::error_code::ErrorCode;
 use crate::session::Compatibility;
+
+const REJECTION_LEN_MAX: usize = 1024;
+
+/// How much larger than a ClientHello its reply may be. Limits amplification, because the client's
+/// address may be unverified.
+const REJECTION_EXCESS_MAX: usize = 256;
 
 impl Applier {
     #[inline(never)]
@@ -105,7 +113,7 @@ impl Applier {
         if is_replier && let Some(nonce) = entry.request.session {
             // The reply carries the new id, and echoes the nonce by which the client recognizes it.
             let request = RequestHead {
-                session: Some(self.settings().opened_session(client, nonce)),
+                session: Some(Session { client, ..nonce }),
                 ..entry.request
             };
             let Settings {
@@ -113,18 +121,13 @@ impl Applier {
                 reply_max,
                 ..
             } = *self.settings();
-            let rejection = difference.map(|difference| {
-                refusal::incompatible_client_hello(client_hello.len(), &difference, service)
-            });
+            let rejection = difference
+                .map(|difference| explain_rejection(client_hello.len(), &difference, service));
             let rejection = rejection
                 .filter(|rejection| rejection.len() <= reply_max)
                 .unwrap_or_default();
-            self.reply_writer.send(
-                &request,
-                &Response::session_opened(client, rejection.as_bytes()),
-                &mut self.counters,
-                send,
-            );
+            let reply = Response::session_opened(client, rejection.as_bytes());
+            self.send_session_reply(&request, &reply, send);
         }
 
         self.replicated
@@ -184,15 +187,26 @@ impl Applier {
                 Some(ReplyStatus::Expired)
             };
             let reply = Response::empty(Some(entry_context.index), status);
-            let header =
-                (self.reply_writer.header_fields()).with_order(self.settings().keeps_order());
-            (self.reply_writer).send_as(header, &request, &reply, &mut self.counters, send);
+            self.send_session_reply(&request, &reply, send);
             self.reply_writer.queue_feedback(&request);
         }
 
         self.replicated
             .close_sessions(entry_context, &mut self.counters)?;
         Ok(Effect::Tick)
+    }
+
+    /// Answers an opening or an update.
+    fn send_session_reply(
+        &mut self,
+        request: &RequestHead,
+        reply: &Response<'_>,
+        send: &mut Transmit<'_>,
+    ) {
+        let after = self.settings().order_signal();
+        let header = self.reply_writer.header_fields().with_after(after);
+        self.reply_writer
+            .send_as(header, request, reply, &mut self.counters, send);
     }
 
     fn fire_timers(&mut self, entry_context: EntryContext, count_max: u16) -> Result<(), Panic> {
@@ -237,4 +251,18 @@ impl Applier {
         // Later ticks that only carry session updates must not replace the measurement.
         self.timer_run.duration.get_or_insert(duration);
     }
+}
+
+/// Adds as much of the `difference` as the reply to a ClientHello of `hello_len` bytes may hold.
+pub(in crate::applier) fn explain_rejection(
+    hello_len: usize,
+    difference: &str,
+    active: &Descriptor,
+) -> String {
+    let refusal = ErrorCode::IncompatibleClient(active.into());
+    let mut reason = format!("{refusal}. Difference: {difference}");
+
+    let len_max = (hello_len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
+    reason.truncate(reason.floor_char_boundary(len_max));
+    reason
 }

@@ -4,8 +4,9 @@ use r2p2::wire::ReplyStatus;
 
 use super::RequestState;
 use crate::applier::reply_writer::Response;
-use crate::applier::{Applier, Committed, Effect, Transmit, refusal, reply_writer};
+use crate::applier::{Applier, Committed, Effect, Transmit, reply_writer};
 use crate::log::entry::RequestHead;
+use crate::service::error_code::ErrorCode;
 use crate::session::{Admission, Lookup};
 
 impl Applier {
@@ -28,7 +29,7 @@ impl Applier {
                 self.refuse_over_quota(shared, operation, send)
             }
             Admission::Execute if request.is_refused => {
-                self.refuse(shared, operation, refusal::CLASSIFY_PANICKED, send)
+                self.refuse(shared, operation, &ErrorCode::ClassifyPanicked, send)
             }
             // The only other reason to refuse an entry is a write under a read-only key.
             Admission::Execute => {
@@ -37,16 +38,20 @@ impl Applier {
                     .session
                     .map(|session| self.sessions().compatibility(session.client))
                     .unwrap_or_default();
-                let reason = refusal::read_only_key(compatibility, &self.settings().service);
+                let reason = if compatibility.is_ahead() {
+                    ErrorCode::UnknownRead((&*self.settings().service).into())
+                } else {
+                    ErrorCode::ReadOnlyKey
+                };
                 self.refuse(shared, operation, &reason, send)
             }
             Admission::Refuse => {
-                let reason = refusal::incompatible_client(&self.settings().service);
+                let reason = ErrorCode::IncompatibleClient((&*self.settings().service).into());
                 self.refuse(shared, operation, &reason, send)
             }
-            Admission::Duplicate(remembered) => {
+            Admission::Duplicate(mut remembered) => {
                 if is_replier {
-                    let reply = Response::for_duplicate(&remembered, index, &mut self.counters);
+                    let reply = Response::for_duplicate(&mut remembered, index, &mut self.counters);
                     self.reply_writer
                         .send(request, &reply, &mut self.counters, send);
                 }
@@ -92,14 +97,14 @@ impl Applier {
         &mut self,
         shared: &RequestState,
         operation: &Committed,
-        reason: &str,
+        reason: &ErrorCode,
         send: &mut Transmit<'_>,
     ) -> Effect {
         let Committed {
             index, ref entry, ..
         } = *operation;
         let reply = self.reply_writer.cleared_reply();
-        reply.refuse(reason);
+        reply.answer_with(reason);
         self.replicated
             .record_reply(shared.session, operation, reply);
         // Every node refuses a read, but only one would have executed it.
@@ -133,8 +138,8 @@ impl Applier {
             .repeat_reply(&operation.body, &shared.context, reply);
         if !is_repeat {
             self.counters.writes_over_quota += 1;
-            let reason = refusal::over_quota(self.settings().table_quota().bytes());
-            return self.refuse(shared, operation, &reason, send);
+            let bytes = self.settings().table_quota().bytes();
+            return self.refuse(shared, operation, &ErrorCode::OverQuota { bytes }, send);
         }
 
         reply_writer::finish_reply(reply, &mut self.counters);
@@ -164,7 +169,7 @@ impl Applier {
 
         // The node may have accepted the request before it had the revocation in its log, and the
         // client may since have opened a session with a key of a later epoch.
-        let lookup = if self
+        let mut lookup = if self
             .settings()
             .is_revoked(request.key, request.credential.epoch())
         {
@@ -173,7 +178,7 @@ impl Applier {
             self.sessions()
                 .lookup(session.client, request.key, session.seq)
         };
-        let reply = match &lookup {
+        let reply = match &mut lookup {
             Lookup::Executed(remembered) => {
                 // Not `applied`: the write may belong to the bundle that we have paused in, and the
                 // client's position must cover it.

@@ -9,8 +9,8 @@ use crate::applier::{
 };
 use crate::id::LogIndex;
 use crate::log::settings::Skip;
-use crate::reasons::{SKIPPED, WRITE_FAILED};
-use crate::service::{QueryContext, Reply};
+use crate::service::QueryContext;
+use crate::service::error_code::ErrorCode;
 
 impl Applier {
     /// Handles a write that has panicked. Fails unless the entry can go on without it.
@@ -55,7 +55,9 @@ impl Applier {
 
     fn note_failed_write(&mut self, session: Option<Handle>, operation: &Committed) {
         self.counters.writes_failed += 1;
-        self.reply_writer.cleared_reply().refuse(WRITE_FAILED);
+        self.reply_writer
+            .cleared_reply()
+            .answer_with(&ErrorCode::WriteFailed);
         self.replicated
             .containment_mut()
             .fail_operation(session, operation);
@@ -141,7 +143,7 @@ impl Applier {
         let (failed, unanswered) = self.replicated.containment_mut().finish();
         for (session, operation) in &failed {
             let reply = self.reply_writer.cleared_reply();
-            explain_failure(verdict, reply);
+            reply.answer_with(&error_for(verdict));
             self.replicated.record_reply(*session, operation, reply);
             let is_replier = unanswered.iter().any(|it| it.part == operation.part);
             self.calls.count(
@@ -164,12 +166,12 @@ impl Applier {
     }
 }
 
-fn explain_failure(verdict: Skip, reply: &mut Reply) {
+fn error_for(verdict: Skip) -> ErrorCode {
     if verdict.contains(Skip::BY_OPERATOR) {
-        reply.refuse(SKIPPED);
+        ErrorCode::Skipped
     } else if verdict.contains(Skip::PRESUMED) {
-        reply.fail_as_presumed();
+        ErrorCode::WritePresumedFailed
     } else {
-        reply.refuse(WRITE_FAILED);
+        ErrorCode::WriteFailed
     }
 }

@@ -3,7 +3,7 @@
 //! An entry's effect depends only on the entry and on the replicated state. Which node was chosen
 //! to answer the request only affects the packets that are sent.
 
-mod control;
+pub(super) mod control;
 mod declining;
 mod failing;
 
@@ -20,7 +20,7 @@ use crate::applier::{
     replicated, reply_writer,
 };
 use crate::log::entry::{Bundling, Entry, EntryKind};
-use crate::reasons::SKIPPED;
+use crate::service::error_code::ErrorCode;
 use crate::service::table::scope;
 use crate::service::wakes::Recording;
 use crate::service::{QueryContext, Reply, wakes};
@@ -295,10 +295,9 @@ impl Applier {
             if self.running_reads.refuses(method) && !has_begun {
                 return Ok(Effect::ReadElsewhere);
             }
-            self.running_reads.set_method(method);
             // If the read turns out to be slow, this lets the network thread answer a
             // retransmission with IN_PROGRESS while we are inside the service.
-            self.running_reads.enter(&entry.request);
+            self.running_reads.start(&entry.request, method);
             let offer = run_query(
                 (service, &self.calls),
                 slow_reads,
@@ -391,5 +390,5 @@ fn skip_operation(Committed { index, entry, .. }: &Committed, reply: &mut Reply)
         identity = ?entry.request.identity,
         "skipped entry at the operator's request"
     );
-    reply.refuse(SKIPPED);
+    reply.answer_with(&ErrorCode::Skipped);
 }

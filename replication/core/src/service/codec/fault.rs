@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use super::{EMPTY_ITEMS_MAX, NESTING_MAX};
 
 /// Boxed, so that the encoder's results fit in a register.
@@ -9,7 +11,8 @@ use super::{EMPTY_ITEMS_MAX, NESTING_MAX};
 #[error(transparent)]
 pub struct EncodeError(Box<Fault>);
 
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+/// Replicas cache the fault of a reply, so the order of the variants is part of the format.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Fault {
     #[error("it is nested deeper than {NESTING_MAX} levels")]
     TooDeep,

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use super::schema::Known;
 use super::{KEY_OF_SESSION, QueryContext, Reply};
 use crate::Format;
-use crate::reasons::REPLY_TOO_LARGE;
+use crate::service::error_code::ErrorCode;
 use decoder::Limits;
 pub(crate) use encoder::{Encoding, Misnamed};
 pub use fault::EncodeError;
@@ -149,10 +149,10 @@ pub(super) fn encode_reply<T: Message>(value: &T, context: &QueryContext, reply:
     };
     let encoding = encoding.of_message().sent_in(context.version());
     if let Err(why) = reply.write_with(|bytes| encoding.append(bytes, value)) {
-        reply.fail(&format!(
-            "{REPLY_TOO_LARGE}{}",
-            explain_unsent::<T>(&why, format)
-        ));
+        reply.answer_with(&match fault_of_unsent::<T>(&why, format) {
+            Fault::TooDeep => ErrorCode::ReplyTooDeep,
+            fault => ErrorCode::ReplyUnencodable(fault.clone()),
+        });
     }
 }
 
@@ -165,21 +165,20 @@ pub(super) fn encode_event<T: Serialize>(event: &T, context: &QueryContext) -> B
     };
     let encoding = encoding.of_message().sent_in(context.version());
     let encoded = encoding.encode(event).unwrap_or_else(|why| {
-        let why = explain_unsent::<T>(&why, format);
-        tracing::warn!(index = context.index(), "an event {why}");
+        let why = fault_of_unsent::<T>(&why, format);
+        tracing::warn!(index = context.index(), "an event cannot be encoded: {why}");
         Vec::new()
     });
     encoded.into()
 }
 
-/// Completes a sentence about a reply or event. In format 1, most causes are a panic instead.
+/// In format 1, most causes for which a reply or event can't be sent are a panic.
 #[cold]
-fn explain_unsent<T>(why: &EncodeError, format: Format) -> String {
-    match why.fault() {
-        Fault::TooDeep => format!("is nested deeper than {NESTING_MAX} levels"),
-        _ if format == Format::FIRST => panic_unencodable::<T>(why),
-        _ => format!("cannot be encoded: {why}"),
+fn fault_of_unsent<T>(why: &EncodeError, format: Format) -> &Fault {
+    if format == Format::FIRST && *why.fault() != Fault::TooDeep {
+        panic_unencodable::<T>(why);
     }
+    why.fault()
 }
 
 /// A [`decode`] error, naming the expected type and what is wrong.

@@ -11,6 +11,7 @@ use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::{KEY_EXPIRY, KeyedWrite, StoredReply};
+use crate::reasons::LOST_IN_UPGRADE;
 use crate::service::{Reply, encode};
 
 /// The maximum number of remembered idempotency keys. Beyond it, the client key that owns the most
@@ -122,7 +123,7 @@ impl CappedKeys {
         let failed = executed.map(|write| CachedWrite {
             request: ANY_REQUEST,
             failed: true,
-            reply: StoredReply::LOST.bytes.to_vec(),
+            reply: LOST_IN_UPGRADE.into(),
             ..Arc::unwrap_or_clone(write)
         });
         *self = Self::from(Vec::from_iter(failed));

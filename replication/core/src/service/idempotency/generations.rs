@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::{KEY_EXPIRY, KEY_LIFETIME_MIN, KeyedWrite, StoredReply};
 use crate::service::Reply;
+use crate::service::error_code::ErrorCode;
 use crate::service::table::ByteTable;
 use crate::service::table::layers::Discarded;
 
@@ -110,7 +111,8 @@ impl Generations {
             return false;
         }
         if generation.are_replies_lost {
-            StoredReply::LOST.repeat(true, reply);
+            reply.answer_with(&ErrorCode::LostInUpgrade);
+            reply.mark_repeated();
         } else {
             let is_same_request = row.request_digest == write.request_digest as u64;
             row.reply.repeat(is_same_request, reply);

@@ -20,7 +20,8 @@ use r2p2::{Digest, DigestKey, digest};
 
 use super::codec::{DecodeError, KEY_LEN_MAX, decode_prefix, encode};
 use super::{QueryContext, Reply};
-use crate::reasons::{KEY_REUSED, KEYS_FULL, LOST_IN_UPGRADE, REPLY_TOO_LARGE};
+use crate::Format;
+use crate::service::error_code::ErrorCode;
 pub use format_1::KEY_BYTES_MAX;
 use format_1::{CappedKeys, FrozenCappedKeys};
 use generations::Generations;
@@ -115,21 +116,18 @@ struct StoredReply<'a> {
 }
 
 impl StoredReply<'_> {
-    const LOST: Self = Self {
-        is_error: true,
-        bytes: LOST_IN_UPGRADE.as_bytes(),
-    };
-
     fn repeat(self, is_same_request: bool, reply: &mut Reply) {
         if !is_same_request {
-            reply.refuse(KEY_REUSED);
+            reply.answer_with(&ErrorCode::KeyReused);
             return;
         }
 
-        if self.is_error {
-            reply.fail(&String::from_utf8_lossy(self.bytes));
-        } else {
+        if !self.is_error {
             reply.write(self.bytes);
+        } else if let Some((code, _)) = ErrorCode::from_cached(self.bytes) {
+            reply.answer_with(&code);
+        } else {
+            reply.fail(&String::from_utf8_lossy(self.bytes));
         }
         reply.mark_repeated();
     }
@@ -168,7 +166,7 @@ impl IdempotencyKeys {
             .is_none_or(|budget| self.generations.make_room(write.owner, budget.get(), now));
         if !has_room {
             self.refusals += 1;
-            reply.refuse(KEYS_FULL);
+            reply.answer_with(&ErrorCode::KeysFull);
         }
         has_room
     }
@@ -181,18 +179,20 @@ impl IdempotencyKeys {
 
     /// Stores the reply to a write that was [admitted](Self::admit).
     pub(super) fn record(&mut self, context: &QueryContext, write: &KeyedWrite<'_>, reply: &Reply) {
-        let too_large;
-        let reply = if reply.overflowed() {
-            too_large = format!("{REPLY_TOO_LARGE}was too long");
-            StoredReply {
-                is_error: true,
-                bytes: too_large.as_bytes(),
-            }
-        } else {
-            StoredReply {
-                is_error: reply.failed(),
-                bytes: reply.as_bytes(),
-            }
+        let mut too_long;
+        let mut reply = reply;
+        if reply.overflowed() {
+            too_long = Reply::new(usize::from(u16::MAX));
+            too_long.answer_with(&ErrorCode::ReplyWasTooLong);
+            reply = &too_long;
+        }
+        // Rows without a budget have the layout of format 1, and so hold texts.
+        let format = context
+            .key_budget
+            .map_or(Format::FIRST, |_| context.format());
+        let reply = StoredReply {
+            is_error: reply.failed(),
+            bytes: reply.cached(format),
         };
 
         let now = context.now();

@@ -8,6 +8,7 @@ use rand::{RngExt, SeedableRng};
 use super::format_1::KEYS_MAX;
 use super::*;
 use crate::ClientId;
+use crate::reasons::{KEY_REUSED, KEYS_FULL, LOST_IN_UPGRADE};
 use crate::service::table::Meter;
 
 const MIB: u64 = 1 << 20;

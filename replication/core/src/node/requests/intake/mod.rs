@@ -754,9 +754,12 @@ impl Intake {
                 cx.counters().requests_answered_from_cache += 1;
 
                 // The index of the opening entry is the session's client id.
-                let session = cx.raft.committed_settings().opened_session(index, nonce);
                 let extensions = Extensions {
-                    session: Some(session),
+                    session: Some(Session {
+                        client: index,
+                        ..nonce
+                    }),
+                    after: cx.raft.committed_settings().order_signal(),
                     entry_index: Some(index),
                     ..Extensions::default()
                 };
