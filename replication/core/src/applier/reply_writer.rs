@@ -145,7 +145,7 @@ impl<'a> Response<'a> {
     /// If the cached reply was evicted, its index is lost. `latest` is sent as an upper bound,
     /// because the client's position must cover every write that it knows was executed.
     pub(super) fn for_duplicate(
-        remembered: &'a mut Remembered,
+        remembered: &'a Remembered,
         latest: LogIndex,
         counters: &mut ApplierCounters,
     ) -> Self {
@@ -154,18 +154,11 @@ impl<'a> Response<'a> {
                 index,
                 status,
                 body,
-            }) => {
-                if status.is_some()
-                    && let Some(text) = ErrorCode::text_of(body)
-                {
-                    *body = text.into();
-                }
-                Self {
-                    index: Some(*index),
-                    status: *status,
-                    body,
-                }
-            }
+            }) => Self {
+                index: Some(*index),
+                status: *status,
+                body,
+            },
             Remembered::Refused => Self {
                 index: None,
                 status: Some(ReplyStatus::Refused),

@@ -114,7 +114,8 @@ impl Reply {
     #[inline]
     pub(crate) fn cached(&self, format: Format) -> &[u8] {
         let is_error = self.failed() || self.refused();
-        // The cache holds nothing above the limit, which an argument can exceed.
+        // The cache holds nothing above the limit. Only a tiny limit or a huge argument gets there,
+        // and then the wording counts after all.
         if is_error && format != Format::FIRST && (1..=self.limit).contains(&self.code.len()) {
             &self.code
         } else {

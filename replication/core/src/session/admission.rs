@@ -42,7 +42,7 @@ pub struct CachedReply {
     pub index: LogIndex,
     /// `None` on success.
     pub status: Option<ReplyStatus>,
-    /// The reply body.
+    /// The body as it is sent, so the text of an error that is cached as a code.
     pub body: Bytes,
 }
 

@@ -15,6 +15,7 @@ use super::{CachedReply, EVICTION_SCAN_MAX, RunRef, SnapshotError};
 use crate::id::LogIndex;
 use crate::log::settings::REPLY_OVERHEAD;
 use crate::mixing::{mix, mix_bytes};
+use crate::service::error_code::ErrorCode;
 use crate::small_bytes::SmallBytes;
 
 const _: () =
@@ -239,9 +240,11 @@ impl ReplyCache {
         let (ExecutedWrite { index, status, .. }, body) = self
             .replies_of(handle)
             .find(|(write, _)| write.seq == seq)?;
-        let body = match &run.replies {
-            SmallBytes::Long(bytes) => bytes.slice_ref(body),
-            SmallBytes::Short { .. } => Bytes::copy_from_slice(body),
+        let text = status.and_then(|_| ErrorCode::text_of(body));
+        let body = match (text, &run.replies) {
+            (Some(text), _) => text.into(),
+            (None, SmallBytes::Long(bytes)) => bytes.slice_ref(body),
+            (None, SmallBytes::Short { .. }) => Bytes::copy_from_slice(body),
         };
         Some(CachedReply {
             index,

@@ -1,5 +1,5 @@
 use super::*;
-use crate::session::{Lookup, Remembered};
+use crate::log::settings::REPLY_OVERHEAD;
 
 #[test]
 fn a_session_id_is_the_index_of_its_entry() {
@@ -336,12 +336,8 @@ fn format_2_caches_an_errors_code_and_still_retransmits_its_text() {
         let first = only(group.apply(write.clone()).1);
         assert_eq!(first.body, TEXT);
 
-        let Lookup::Executed(Remembered::Reply(reply)) =
-            group.nodes[1].sessions().lookup(session, 0, 1)
-        else {
-            panic!("the reply is cached");
-        };
-        assert_eq!(reply.body, cached);
+        let sessions = group.nodes[1].sessions();
+        assert_eq!(sessions.cached_bytes(), REPLY_OVERHEAD + cached.len());
 
         let from_cache = only(group.resend_reply(2, &write.0.request).1);
         let duplicate = only(group.apply(write).1);

@@ -49,9 +49,9 @@ impl Applier {
                 let reason = ErrorCode::IncompatibleClient((&*self.settings().service).into());
                 self.refuse(shared, operation, &reason, send)
             }
-            Admission::Duplicate(mut remembered) => {
+            Admission::Duplicate(remembered) => {
                 if is_replier {
-                    let reply = Response::for_duplicate(&mut remembered, index, &mut self.counters);
+                    let reply = Response::for_duplicate(&remembered, index, &mut self.counters);
                     self.reply_writer
                         .send(request, &reply, &mut self.counters, send);
                 }
@@ -169,7 +169,7 @@ impl Applier {
 
         // The node may have accepted the request before it had the revocation in its log, and the
         // client may since have opened a session with a key of a later epoch.
-        let mut lookup = if self
+        let lookup = if self
             .settings()
             .is_revoked(request.key, request.credential.epoch())
         {
@@ -178,7 +178,7 @@ impl Applier {
             self.sessions()
                 .lookup(session.client, request.key, session.seq)
         };
-        let reply = match &mut lookup {
+        let reply = match &lookup {
             Lookup::Executed(remembered) => {
                 // Not `applied`: the write may belong to the bundle that we have paused in, and the
                 // client's position must cover it.

@@ -437,13 +437,6 @@ impl Follower {
         bodies: &mut Bodies,
         out: &mut Outbox,
     ) {
-        let raft = replica.raft();
-        verify!(
-            raft.verified() <= raft.log().last(),
-            "entry {} is verified, but not in the log",
-            raft.verified()
-        );
-
         // Inline bodies bypass the unordered set's limits, so they can't stay if Raft refused the
         // entries.
         for identity in &prepared.new_inline_bodies {

@@ -20,7 +20,6 @@ use r2p2::{Digest, DigestKey, digest};
 
 use super::codec::{DecodeError, KEY_LEN_MAX, decode_prefix, encode};
 use super::{QueryContext, Reply};
-use crate::Format;
 use crate::service::error_code::ErrorCode;
 pub use format_1::KEY_BYTES_MAX;
 use format_1::{CappedKeys, FrozenCappedKeys};
@@ -186,13 +185,9 @@ impl IdempotencyKeys {
             too_long.answer_with(&ErrorCode::ReplyWasTooLong);
             reply = &too_long;
         }
-        // Rows without a budget have the layout of format 1, and so hold texts.
-        let format = context
-            .key_budget
-            .map_or(Format::FIRST, |_| context.format());
         let reply = StoredReply {
             is_error: reply.failed(),
-            bytes: reply.cached(format),
+            bytes: reply.cached(context.format()),
         };
 
         let now = context.now();
