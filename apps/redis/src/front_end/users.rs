@@ -27,7 +27,7 @@ pub fn password(key_file: &Path) -> io::Result<String> {
     let text = format!("{}\n", text.trim_end());
 
     let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", text.as_bytes()]);
-    Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(&tag[..16]))
 }
 
 #[derive(Debug)]
