@@ -38,12 +38,12 @@ impl Sample {
 
     /// Returns the service's binary, and the option that selects the service if it needs one.
     fn program(&self) -> (Command, Option<String>) {
-        let (mut command, app) = if matches!(self.service, "depot" | "vaults") {
-            (Command::new(program().with_file_name("jobs")), None)
-        } else {
-            let app = format!("--app={}", self.service);
-            (Command::new(program()), Some(app))
+        let (binary, app) = match self.service {
+            "depot" | "vaults" => (program().with_file_name("jobs"), None),
+            "sqlite" => (program().with_file_name("sqlite-under-test"), None),
+            bundled => (program().to_owned(), Some(format!("--app={bundled}"))),
         };
+        let mut command = Command::new(binary);
         command
             .env("JOBS_PROGRAM", self.service)
             .current_dir(self.scratch.path(""));
@@ -188,6 +188,49 @@ fn redis_continues_from_its_data_directories() {
 fn redis_is_restored_from_its_backup_and_archive() {
     if let Some(sample) = redis_sample() {
         sample.restore_backups(|_| {});
+    }
+}
+
+#[cfg(feature = "sqlite")]
+mod sqlite {
+    use super::*;
+
+    #[test]
+    fn the_database_continues_with_its_idempotency_keys() {
+        let Some(sample) = sample() else { return };
+        sample.open_data_directories(|_| {
+            for (key, id) in [("key-1", 6), ("key-2", 12), ("new", 13)] {
+                assert_eq!(insert(&sample, key), id);
+            }
+        });
+    }
+
+    #[test]
+    fn the_database_is_restored_from_its_backup_and_archive() {
+        let Some(sample) = sample() else { return };
+        sample.restore_backups(|_| assert_eq!(insert(&sample, "new"), 13));
+    }
+
+    #[test]
+    fn the_recording_replays() {
+        let Some(sample) = sample() else { return };
+        let output = sample.record();
+        assert!(output.good().starts_with("kept "), "{output:?}");
+    }
+
+    /// Returns `None` if this machine has another version of SQLite than the sample.
+    fn sample() -> Option<Sample> {
+        let is_same_version = hovercraft_sqlite::name().starts_with("sqlite-3.40.1-");
+        let probe = prerequisites::holds(is_same_version, "nodes refuse another SQLite's data");
+        prerequisites::check("sqlite-3.40.1", probe)?;
+        Some(Sample::new("sqlite"))
+    }
+
+    /// Repeats the sample's keyed write, and returns the id of its row.
+    fn insert(sample: &Sample, key: &str) -> Value {
+        let sql = "INSERT INTO parts (value) VALUES ('once') RETURNING id";
+        let request = json!({"Write": [sql, []]}).to_string();
+        sample.call(&[&request, "--idempotency-key", key])["Ok"]["rows"][0][0]["Integer"].take()
     }
 }
 
