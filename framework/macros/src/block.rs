@@ -10,6 +10,7 @@ use syn::{Error, Ident, ImplItem, ImplItemFn, ItemImpl, PatType, Result, Type, V
 use crate::companion::{Companion, Purpose};
 use crate::marks::{self, Helpers};
 use crate::method::{Form, Method, remove_attributes, typed_parameters};
+use crate::root::Root;
 use crate::types::{as_path, is_plain_context, is_write_context};
 use crate::{determinism, lints, transactions};
 
@@ -30,6 +31,7 @@ pub(crate) struct Block {
     inherent: ItemImpl,
     /// The last segment of the service's path.
     name: Ident,
+    root: Root,
     allowed_lints: TokenStream,
     /// Whether some signature shows that a plain `Context` is ours, and not a type of the user.
     imports_context: bool,
@@ -42,7 +44,7 @@ pub(crate) struct Block {
 
 impl Block {
     /// Fails only if nothing can be generated. Other mistakes go to [`errors`](Self::errors).
-    pub(crate) fn parse(mut inherent: ItemImpl) -> Result<Self> {
+    pub(crate) fn parse(mut inherent: ItemImpl, root: Root) -> Result<Self> {
         let allowed_lints = lints::allowed_in(&inherent);
         let nondeterminism = determinism::check(&inherent);
         let items = std::mem::take(&mut inherent.items);
@@ -51,7 +53,8 @@ impl Block {
             name: service_name(&inherent)?,
             inherent,
             allowed_lints,
-            imports_context: items.iter().any(takes_imported_context),
+            imports_context: items.iter().any(|it| takes_imported_context(it, &root)),
+            root,
             methods: Vec::new(),
             companions: Vec::new(),
             trait_items: Vec::new(),
@@ -72,8 +75,8 @@ impl Block {
             .chain(&mut block.trait_items)
         {
             if let ImplItem::Fn(function) = item {
-                transactions::restore_fields(function, block.imports_context);
-                marks::mark(function, &helpers);
+                transactions::restore_fields(function, &block.root, block.imports_context);
+                marks::mark(function, &helpers, &block.root);
             }
         }
 
@@ -131,7 +134,7 @@ impl Block {
         }
 
         if is_method(function) {
-            let method = Method::parse(function, self.state(), self.imports_context)?;
+            let method = Method::parse(function, self.state(), &self.root, self.imports_context)?;
             self.methods.push(method);
             return Ok(());
         }
@@ -189,6 +192,10 @@ impl Block {
 
     pub(crate) fn name(&self) -> &Ident {
         &self.name
+    }
+
+    pub(crate) fn root(&self) -> &Root {
+        &self.root
     }
 
     /// Returns the attributes that each generated item needs.
@@ -256,11 +263,11 @@ fn is_method(function: &ImplItemFn) -> bool {
     matches!(function.vis, Visibility::Public(_)) && function.sig.receiver().is_some()
 }
 
-fn takes_imported_context(item: &ImplItem) -> bool {
+fn takes_imported_context(item: &ImplItem, root: &Root) -> bool {
     let ImplItem::Fn(function) = item else {
         return false;
     };
-    let is_context = |it: &PatType| is_write_context(&it.ty) && is_plain_context(&it.ty);
+    let is_context = |it: &PatType| is_write_context(&it.ty, root) && is_plain_context(&it.ty);
     (is_method(function) || is_callback(function))
         && typed_parameters(&function.sig).into_iter().any(is_context)
 }

@@ -17,6 +17,7 @@ use crate::method::{Argument, Method};
 use crate::subscriptions::{self, Flavor};
 
 pub(crate) fn generate(block: &Block) -> TokenStream {
+    let root = block.root();
     let state = block.state();
     let blocking = block.type_name("", "Client");
     let asynchronous = block.type_name("Async", "Client");
@@ -28,7 +29,7 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
         #async_client
 
         #allow
-        impl ::hovercraft::methods::Methods for #state {
+        impl #root::methods::Methods for #state {
             type Client<__C> = #blocking<__C>;
             type AsyncClient<__C> = #asynchronous<__C>;
         }
@@ -36,12 +37,14 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
 }
 
 fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
+    let root = block.root();
+    let link = root.link();
     let state = block.state();
     let doc = format!(
         "A blocking client with the methods of `{}`.\n\nUse `connect` to call a cluster, or `from` \
-         to wrap a [`Harness`](hovercraft::testing::Harness) or another \
-         [`Channel`](hovercraft::methods::Channel). The client dereferences to what it wraps.\n\n\
-         Each call returns what the method returned, or a [`CallError`](hovercraft::CallError) if \
+         to wrap a [`Harness`]({link}::testing::Harness) or another \
+         [`Channel`]({link}::methods::Channel). The client dereferences to what it wraps.\n\n\
+         Each call returns what the method returned, or a [`CallError`]({link}::CallError) if \
          there was no reply.",
         block.name()
     );
@@ -51,9 +54,9 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
         let output = method.output();
         quote! {
             pub fn #name(&mut self, #parameters)
-                -> ::core::result::Result<#output, ::hovercraft::CallError>
+                -> ::core::result::Result<#output, #root::CallError>
             {
-                let __reply = ::hovercraft::methods::Channel::send(
+                let __reply = #root::methods::Channel::send(
                     &mut self.0,
                     ::core::option::Option::None,
                     &#request,
@@ -67,14 +70,14 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
         pub fn idempotent(
             &mut self,
             key: &::core::primitive::str,
-        ) -> #client<::hovercraft::methods::Idempotent<&mut __C>> {
-            #client(::hovercraft::methods::Idempotent::new(&mut self.0, key))
+        ) -> #client<#root::methods::Idempotent<&mut __C>> {
+            #client(#root::methods::Idempotent::new(&mut self.0, key))
         }
     };
 
     let allow = block.allowed_lints();
-    let connect = connect(block, client, &quote!(::hovercraft::Client));
-    let channel = quote!(::hovercraft::methods::Channel<#state>);
+    let connect = connect(block, client, &quote!(#root::Client));
+    let channel = quote!(#root::methods::Channel<#state>);
     let calls = calls(block, client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
     let subscriptions = subscriptions::generate(block, client, Flavor::Blocking);
@@ -82,7 +85,7 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
         #[doc = #doc]
         #allow
         #[derive(::core::clone::Clone, ::core::fmt::Debug)]
-        pub struct #client<__C = ::hovercraft::Client<#state>>(__C);
+        pub struct #client<__C = #root::Client<#state>>(__C);
 
         #connect
         #calls
@@ -92,12 +95,14 @@ fn blocking_client(block: &Block, client: &Ident) -> TokenStream {
 }
 
 fn async_client(block: &Block, client: &Ident) -> TokenStream {
+    let root = block.root();
+    let link = root.link();
     let state = block.state();
     let doc = format!(
         "An async client with the methods of `{}`.\n\nUse `connect` to call a cluster. Clones are \
          cheap and share one session. The client dereferences to the \
-         [`AsyncChannel`](hovercraft::methods::AsyncChannel) that it wraps.\n\nEach call returns \
-         what the method returned, or a [`CallError`](hovercraft::CallError) if there was no \
+         [`AsyncChannel`]({link}::methods::AsyncChannel) that it wraps.\n\nEach call returns \
+         what the method returned, or a [`CallError`]({link}::CallError) if there was no \
          reply. Its future borrows neither the client nor the arguments, so it can be spawned.",
         block.name()
     );
@@ -107,9 +112,9 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
         let output = method.output();
         quote! {
             pub fn #name(&self, #parameters) -> impl ::core::future::Future<
-                Output = ::core::result::Result<#output, ::hovercraft::CallError>,
+                Output = ::core::result::Result<#output, #root::CallError>,
             > + ::core::marker::Send + use<__C> {
-                let __call = ::hovercraft::methods::AsyncChannel::send(
+                let __call = #root::methods::AsyncChannel::send(
                     &self.0,
                     ::core::option::Option::None,
                     &#request,
@@ -126,24 +131,27 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
         pub fn idempotent(
             &self,
             key: &::core::primitive::str,
-        ) -> #client<::hovercraft::methods::Idempotent<__C>>
+        ) -> #client<#root::methods::Idempotent<__C>>
         where
             __C: ::core::clone::Clone,
         {
             let channel = ::core::clone::Clone::clone(&self.0);
-            #client(::hovercraft::methods::Idempotent::new(channel, key))
+            #client(#root::methods::Idempotent::new(channel, key))
         }
     };
 
     let allow = block.allowed_lints();
-    let connect = connect(block, client, &quote!(::hovercraft::AsyncClient));
+    let connect = connect(block, client, &quote!(#root::AsyncClient));
     // A method of the service wins, and `from` still gives its client an ordered channel.
     let ordered = (!block.has_method("ordered")).then(|| {
+        let doc = format!(
+            "Returns a client whose writes execute in the order in which you call them. See \
+             [`AsyncClient::ordered`]({link}::AsyncClient::ordered)."
+        );
         quote! {
             #allow
             impl #client {
-                /// Returns a client whose writes execute in the order in which you call them. See
-                /// [`AsyncClient::ordered`](hovercraft::AsyncClient::ordered).
+                #[doc = #doc]
                 #[must_use]
                 pub fn ordered(&self) -> Self {
                     Self(self.0.ordered())
@@ -151,7 +159,7 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
             }
         }
     });
-    let channel = quote!(::hovercraft::methods::AsyncChannel<#state>);
+    let channel = quote!(#root::methods::AsyncChannel<#state>);
     let calls = calls(block, client, &channel, stubs, &idempotent);
     let conversions = conversions(client);
     let subscriptions = subscriptions::generate(block, client, Flavor::Async);
@@ -163,8 +171,8 @@ fn async_client(block: &Block, client: &Ident) -> TokenStream {
     };
     quote! {
         // Local reads are async without tokio.
-        ::hovercraft::__if_tokio! {
-            { #definition<__C = ::hovercraft::AsyncClient<#state>>(__C); #connect #ordered #subscriptions }
+        #root::__if_tokio! {
+            { #definition<__C = #root::AsyncClient<#state>>(__C); #connect #ordered #subscriptions }
             else
             { #definition<__C>(__C); }
         }
@@ -182,6 +190,12 @@ fn calls(
     (reads, writes): (Vec<TokenStream>, Vec<TokenStream>),
     idempotent: &TokenStream,
 ) -> TokenStream {
+    let root = block.root();
+    let idempotent_doc = format!(
+        "Returns a client for one write, which is executed only once however often it is sent with \
+         this `key`. See [`Idempotent`]({}::methods::Idempotent).",
+        root.link()
+    );
     let allow = block.allowed_lints();
     quote! {
         /// # Reads
@@ -192,12 +206,11 @@ fn calls(
         #allow
         impl<__C> #client<__C>
         where
-            __C: #channel + ::hovercraft::methods::Writable,
+            __C: #channel + #root::methods::Writable,
         {
             #(#writes)*
 
-            /// Returns a client for one write, which is executed only once however often it is
-            /// sent with this `key`. See [`Idempotent`](hovercraft::methods::Idempotent).
+            #[doc = #idempotent_doc]
             #idempotent
         }
     }
@@ -210,6 +223,7 @@ pub(crate) fn stubs(
     block: &Block,
     stub: impl Fn(&Method, TokenStream, TokenStream) -> TokenStream,
 ) -> (Vec<TokenStream>, Vec<TokenStream>) {
+    let root = block.root();
     let request = block.request();
     let reply = block.reply();
     let mut reads = Vec::new();
@@ -222,7 +236,7 @@ pub(crate) fn stubs(
         let unwrap = quote! {
             match __reply {
                 #reply::#variant(__value) => ::core::result::Result::Ok(__value),
-                _ => ::core::result::Result::Err(::hovercraft::methods::__private::wrong_reply()),
+                _ => ::core::result::Result::Err(#root::methods::__private::wrong_reply()),
             }
         };
 
@@ -249,6 +263,7 @@ fn connect(block: &Block, client: &Ident, untyped: &TokenStream) -> Option<Token
         return None;
     }
 
+    let root = block.root();
     let state = block.state();
     let allow = block.allowed_lints();
     Some(quote! {
@@ -259,8 +274,8 @@ fn connect(block: &Block, client: &Ident, untyped: &TokenStream) -> Option<Token
             /// # Errors
             /// Fails if the key file is unusable, or no socket can send to the cluster.
             pub fn connect(
-                options: &::hovercraft::client::ClientOptions,
-            ) -> ::core::result::Result<Self, ::hovercraft::client::ConnectError> {
+                options: &#root::client::ClientOptions,
+            ) -> ::core::result::Result<Self, #root::client::ConnectError> {
                 #untyped::<#state>::connect(options).map(Self)
             }
         }

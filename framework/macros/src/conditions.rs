@@ -11,8 +11,9 @@ use syn::parse::Parser as _;
 use syn::punctuated::Punctuated;
 use syn::{Attribute, FnArg, ImplItem, ItemImpl, Meta, Token};
 
-/// Returns the two copies of `block`, or `None` if it has no conditions left.
-pub(crate) fn split(block: &ItemImpl) -> Option<TokenStream> {
+/// Returns the two copies of `block`, each with our `attribute`, or `None` if it has no conditions
+/// left.
+pub(crate) fn split(block: &ItemImpl, attribute: &TokenStream) -> Option<TokenStream> {
     let mut first = None;
     retain(&mut block.clone(), |attributes| {
         first = first.take().or_else(|| attributes.iter().find_map(parse));
@@ -27,11 +28,11 @@ pub(crate) fn split(block: &ItemImpl) -> Option<TokenStream> {
     });
     Some(quote! {
         #[cfg(#predicate)]
-        #[::hovercraft::service]
+        #attribute
         #with
 
         #[cfg(not(#predicate))]
-        #[::hovercraft::service]
+        #attribute
         #without
     })
 }

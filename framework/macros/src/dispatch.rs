@@ -12,6 +12,7 @@ use crate::messages::bind;
 use crate::method::{Argument, Form, Method};
 
 pub(crate) fn generate(block: &Block) -> TokenStream {
+    let root = block.root();
     let state = block.state();
     let request = block.request();
     let reply = block.reply();
@@ -31,7 +32,7 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
     let prefetches = companion_calls(block, Purpose::Prefetch);
     let views = companion_calls(block, Purpose::ReadView);
     let downgrades = block.methods().iter().flat_map(|it| downgrades(block, it));
-    let descriptions = block.methods().iter().map(|it| describe(it, &forms));
+    let descriptions = block.methods().iter().map(|it| describe(block, it, &forms));
     let version_check = forms
         .last()
         .and_then(|newest| check_version(block, *newest));
@@ -41,13 +42,13 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
     let allow = block.allowed_lints();
     quote! {
         #(#allowed_on_block)*
-        impl ::hovercraft::Service for #state {
+        impl #root::Service for #state {
             type Request = #request;
             type Reply = #reply;
             #event
 
             const IS_MARKED: ::core::primitive::bool = true;
-            const METHODS: &'static [::hovercraft::methods::__private::Method] =
+            const METHODS: &'static [#root::methods::__private::Method] =
                 &[#(#descriptions),*];
 
             #allow
@@ -59,10 +60,10 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
             }
 
             #allow
-            fn classify(__request: &#request) -> ::hovercraft::Class {
+            fn classify(__request: &#request) -> #root::Class {
                 match __request {
-                    #(#reads => ::hovercraft::Class::Read,)*
-                    _ => ::hovercraft::Class::Write,
+                    #(#reads => #root::Class::Read,)*
+                    _ => #root::Class::Write,
                 }
             }
 
@@ -78,17 +79,17 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
             fn apply(
                 &mut self,
                 __request: #request,
-                __context: &mut ::hovercraft::Context<'_, Self::Event>,
+                __context: &mut #root::Context<'_, Self::Event>,
             ) -> #reply {
-                use ::hovercraft::methods::__private::Infallible as _;
+                use #root::methods::__private::Infallible as _;
                 match __request {
                     #(#writes,)*
-                    __read => <Self as ::hovercraft::Service>::query(self, __read, __context),
+                    __read => <Self as #root::Service>::query(self, __read, __context),
                 }
             }
 
             #allow
-            fn query(&self, __request: #request, __context: &::hovercraft::QueryContext) -> #reply {
+            fn query(&self, __request: #request, __context: &#root::QueryContext) -> #reply {
                 match __request {
                     #(#queries,)*
                     _ => ::core::panic!("a write was passed to `query`"),
@@ -120,16 +121,18 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
 
 /// Returns the match arms that replace a form with the one before, if that loses nothing.
 fn downgrades(block: &Block, method: &Method) -> Vec<TokenStream> {
+    let root = block.root();
     let arm = |(older, newer): (Form<'_>, Form<'_>)| {
         let added = newer.arguments().filter(|argument| !older.has(argument));
         let is_default = added.map(|argument| {
             let name = argument.ident();
-            quote_spanned!(argument.span()=> ::hovercraft::methods::__private::is_default(&#name))
+            let root = root.at(argument.span());
+            quote_spanned!(argument.span()=> #root::methods::__private::is_default(&#name))
         });
         let pattern = bind(block, newer);
         let request = bind(block, older);
         quote! {
-            #pattern if #(#is_default)&&* => <Self as ::hovercraft::Service>::oldest_form(#request)
+            #pattern if #(#is_default)&&* => <Self as #root::Service>::oldest_form(#request)
         }
     };
     method
@@ -141,6 +144,7 @@ fn downgrades(block: &Block, method: &Method) -> Vec<TokenStream> {
 
 /// Returns the match arm that executes `form`.
 fn call(block: &Block, form: Form<'_>) -> TokenStream {
+    let root = block.root();
     let method = form.method();
     let name = method.ident();
     let values = method.arguments().iter().map(|argument| {
@@ -155,14 +159,15 @@ fn call(block: &Block, form: Form<'_>) -> TokenStream {
     // If the parameter has the wrong type, the error points at it.
     let context = method.context().map(|span| {
         let span = Span::call_site().located_at(span);
-        quote_spanned!(span=> ::hovercraft::methods::__private::ContextParameter::pass(__context))
+        let root = root.at(span);
+        quote_spanned!(span=> #root::methods::__private::ContextParameter::pass(__context))
     });
     let values = values.chain(context);
 
     let result = if method.is_write() {
         let output = method.output();
         quote! {
-            ::hovercraft::methods::__private::Write::<#output>::run(
+            #root::methods::__private::Write::<#output>::run(
                 self,
                 __context,
                 |__state, __context| Self::#name(__state, #(#values),*),
@@ -209,7 +214,8 @@ fn value_of(form: Form<'_>, argument: &Argument) -> TokenStream {
 }
 
 /// Describes `method` to tools. `all_forms` are in the order of the request's variants.
-fn describe(method: &Method, all_forms: &[Form<'_>]) -> TokenStream {
+fn describe(block: &Block, method: &Method, all_forms: &[Form<'_>]) -> TokenStream {
+    let root = block.root();
     let name = method.name().unraw().to_string();
     let former_names = method.former_names();
     let lines = method.docs().iter().filter_map(|doc| {
@@ -228,7 +234,7 @@ fn describe(method: &Method, all_forms: &[Form<'_>]) -> TokenStream {
         let variant = form.wire_name();
         let arguments = form.arguments().map(Argument::wire_name);
         quote! {
-            ::hovercraft::methods::__private::Form {
+            #root::methods::__private::Form {
                 variant: #variant,
                 index: #index,
                 arguments: &[#(#arguments),*],
@@ -236,11 +242,11 @@ fn describe(method: &Method, all_forms: &[Form<'_>]) -> TokenStream {
         }
     });
     quote! {
-        ::hovercraft::methods::__private::Method {
+        #root::methods::__private::Method {
             name: #name,
             former_names: &[#(#former_names),*],
             doc: ::core::concat!(#(#lines),*),
-            class: ::hovercraft::Class::#class,
+            class: #root::Class::#class,
             forms: &[#(#forms),*],
         }
     }
@@ -254,10 +260,11 @@ fn check_version(block: &Block, newest: Form<'_>) -> Option<TokenStream> {
         "`{name}` uses `#[since({version})]`, so add `const VERSION: u32 = {version};` to the block"
     );
     let allow = block.allowed_lints();
+    let root = block.root().at(name.span());
     Some(quote_spanned! {name.span()=>
         #allow
         const _: () = ::core::assert!(
-            <#state as ::hovercraft::Service>::VERSION >= #version,
+            <#state as #root::Service>::VERSION >= #version,
             #message
         );
     })

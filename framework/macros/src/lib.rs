@@ -18,6 +18,7 @@ mod lints;
 mod marks;
 mod messages;
 mod method;
+mod root;
 mod subscriptions;
 mod transactions;
 mod types;
@@ -27,6 +28,7 @@ use quote::quote;
 use syn::{Error, Item, Result};
 
 use crate::block::Block;
+use crate::root::Root;
 
 #[expect(
     missing_docs,
@@ -42,10 +44,7 @@ pub fn service(
 }
 
 fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
-    if !arguments.is_empty() {
-        let message = "`#[service]` takes no arguments";
-        return Err(Error::new_spanned(arguments, message));
-    }
+    let root = Root::parse(arguments.clone())?;
     let source = match syn::parse2(item.clone()) {
         Ok(Item::Impl(block)) if block.trait_.is_none() => block,
         // An IDE completes half-typed code only if the item is still there.
@@ -55,12 +54,12 @@ fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
             return Err(Error::new_spanned(other, message));
         }
     };
-    if let Some(copies) = conditions::split(&source) {
+    if let Some(copies) = conditions::split(&source, &quote!(#[#root::service(#arguments)])) {
         return Ok(copies);
     }
 
     // The rest is generated even if a method is invalid, so that its error is the only one.
-    let block = Block::parse(source)?;
+    let block = Block::parse(source, root)?;
     let errors = block.errors().iter().map(Error::to_compile_error);
     let inherent = block.inherent();
     let messages = messages::generate(&block);
@@ -87,5 +86,46 @@ mod tests {
         let expanded = expand(quote!(), item.clone()).unwrap().to_string();
         assert!(expanded.starts_with(&item.to_string()), "{expanded}");
         assert!(expanded.contains("compile_error"), "{expanded}");
+    }
+
+    /// The `hovercraft` crate's tests can't check this, because there the name always resolves.
+    #[test]
+    fn with_another_path_the_generated_code_never_names_the_crate() {
+        let expand_block = |items| {
+            let expanded = expand(quote!(crate = "sdk::smr"), quote!(impl Shop { #items }));
+            let expanded = expanded.unwrap().to_string();
+            assert!(!expanded.contains("compile_error"), "{expanded}");
+            assert!(!expanded.contains("hovercraft"), "{expanded}");
+            expanded
+        };
+
+        let plain = expand_block(quote! {
+            pub fn count(&self, item: &str, #[since(2)] shelf: u8, _: &QueryContext) -> u64 {}
+
+            pub fn sell(&mut self, context: &mut sdk::smr::Context) {
+                self.sold += 1;
+                context.transaction(self, |shop, _| shop.pay());
+            }
+        });
+        assert!(plain.contains("restoring_transaction"), "{plain}");
+
+        let conditional = expand_block(quote!(
+            #[cfg(test)]
+            pub fn count(&self) {}
+        ));
+        assert_eq!(conditional.matches(r#"crate = "sdk::smr""#).count(), 2);
+    }
+
+    #[test]
+    fn other_arguments_are_refused() {
+        for arguments in [
+            quote!(name = "shop"),
+            quote!(crate),
+            quote!(crate = smr),
+            quote!(crate = "not a path"),
+            quote!(crate = "one", crate = "two"),
+        ] {
+            assert!(Root::parse(arguments.clone()).is_err(), "{arguments}");
+        }
     }
 }

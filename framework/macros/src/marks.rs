@@ -18,6 +18,8 @@ use syn::{
 
 use crate::method::borrows_mutably;
 
+use crate::root::Root;
+
 /// Macros that take ordinary expressions, and do no more than read them.
 const PLAIN_MACROS: &str = "anyhow assert assert_eq assert_ne bail debug_assert debug_assert_eq \
     debug_assert_ne ensure eprintln format panic println unreachable vec";
@@ -43,12 +45,13 @@ fn can_be_marked(function: &ImplItemFn) -> bool {
     function.sig.constness.is_none() && function.sig.asyncness.is_none()
 }
 
-pub(crate) fn mark(function: &mut ImplItemFn, helpers: &Helpers) {
+pub(crate) fn mark(function: &mut ImplItemFn, helpers: &Helpers, root: &Root) {
     if helpers.0.get(&function.sig.ident) != Some(&true) {
         return;
     }
     let mut marker = Marker {
         helpers,
+        root,
         marks: Vec::new(),
         is_frozen: false,
         binds_mutably: contains(function.block.to_token_stream(), &["ref", "mut"]),
@@ -58,6 +61,7 @@ pub(crate) fn mark(function: &mut ImplItemFn, helpers: &Helpers) {
 
 struct Marker<'a> {
     helpers: &'a Helpers,
+    root: &'a Root,
     /// The marks that must run before the current statement.
     marks: Vec<Stmt>,
     /// Set in a closure, which may run on another thread, and in a macro's arguments. All their
@@ -69,7 +73,7 @@ struct Marker<'a> {
 
 impl Marker<'_> {
     fn touch(&mut self) {
-        self.marks.push(touch());
+        self.marks.push(touch(self.root));
     }
 
     /// Returns the marks that must precede `node`.
@@ -83,7 +87,7 @@ impl Marker<'_> {
         let marks = std::mem::replace(&mut self.marks, outer);
         // A mark names a field, which may not exist in this configuration.
         if !marks.is_empty() && contains(node.to_token_stream(), &["cfg"]) {
-            return vec![touch()];
+            return vec![touch(self.root)];
         }
         marks
     }
@@ -135,10 +139,11 @@ impl Marker<'_> {
 
         let Some(path) = field_path(left).filter(|path| !path.is_empty()) else {
             self.visit_indexes(left);
-            let touch = touch();
+            let touch = touch(self.root);
             return Some(parse_quote!({ #left #operator #right; #touch }));
         };
         let mark = mark_field(
+            self.root,
             &path,
             quote!(assign(&#left, |__state: &mut Self| &mut __state #path)),
         );
@@ -175,7 +180,8 @@ impl Marker<'_> {
             _ => None,
         };
         let Some(change) = change.filter(|_| !self.is_frozen && can_be_bound(&call.args[0])) else {
-            self.marks.push(mark_field(&path, quote!(call(#method))));
+            self.marks
+                .push(mark_field(self.root, &path, quote!(call(#method))));
             return None;
         };
 
@@ -183,6 +189,7 @@ impl Marker<'_> {
         let mark = |key: &Expr| {
             let find = quote!(|__state: &mut Self| &mut __state #path);
             mark_field(
+                self.root,
                 &path,
                 quote!(with_key(&(#key)).#change(&#map, &(#key), #find)),
             )
@@ -291,14 +298,14 @@ impl VisitMut for Marker<'_> {
     }
 }
 
-fn touch() -> Stmt {
-    parse_quote!(::hovercraft::methods::__private::touch();)
+fn touch(root: &Root) -> Stmt {
+    parse_quote!(#root::methods::__private::touch();)
 }
 
-fn mark_field(path: &TokenStream, mark: TokenStream) -> Stmt {
+fn mark_field(root: &Root, path: &TokenStream, mark: TokenStream) -> Stmt {
     parse_quote!({
-        use ::hovercraft::methods::__private::Unknown as _;
-        ::hovercraft::methods::__private::Field::of(|__state: &Self| &__state #path).#mark;
+        use #root::methods::__private::Unknown as _;
+        #root::methods::__private::Field::of(|__state: &Self| &__state #path).#mark;
     };)
 }
 

@@ -26,10 +26,12 @@ pub(crate) fn generate(block: &Block) -> TokenStream {
     let constructors = block.methods().iter().map(|it| constructor(block, it));
 
     let allow = block.allowed_lints();
+    let root = block.root();
+    let serde = root.serde();
     let derive = quote! {
-        #[derive(::hovercraft::methods::__private::serde::Serialize)]
-        #[derive(::hovercraft::methods::__private::serde::Deserialize)]
-        #[serde(crate = "::hovercraft::methods::__private::serde")]
+        #[derive(#root::methods::__private::serde::Serialize)]
+        #[derive(#root::methods::__private::serde::Deserialize)]
+        #[serde(crate = #serde)]
     };
     quote! {
         #[doc = #request_doc]
@@ -101,13 +103,15 @@ fn reply_variant(form: Form<'_>) -> TokenStream {
 
 fn constructor(block: &Block, method: &Method) -> TokenStream {
     let state = block.state();
+    let root = block.root();
     let newest = bind(block, method.forms().last().unwrap_or(method.first_form()));
 
     let copies = method.arguments().iter().filter_map(|argument| {
         let name = argument.ident();
         let borrowed = argument.borrowed()?;
+        let root = root.at(argument.span());
         Some(quote_spanned! {argument.span()=>
-            let #name = ::hovercraft::methods::__private::copy_argument::<#borrowed>(#name);
+            let #name = #root::methods::__private::copy_argument::<#borrowed>(#name);
         })
     });
 
@@ -120,7 +124,7 @@ fn constructor(block: &Block, method: &Method) -> TokenStream {
         #deprecated
         pub fn #name(#parameters) -> Self {
             #(#copies)*
-            <#state as ::hovercraft::Service>::oldest_form(#newest)
+            <#state as #root::Service>::oldest_form(#newest)
         }
     }
 }

@@ -14,6 +14,7 @@ use syn::{
 };
 
 use crate::lints::{generated, generated_at};
+use crate::root::Root;
 use crate::types::{
     as_path, as_reference, in_message, is_plain_context, is_read_context, is_write_context,
 };
@@ -55,6 +56,7 @@ impl Method {
     pub(crate) fn parse(
         function: &mut ImplItemFn,
         state: &Type,
+        root: &Root,
         imports_context: bool,
     ) -> Result<Self> {
         let original = function.clone();
@@ -75,8 +77,10 @@ impl Method {
         }
 
         let mut parameters = typed_parameters(&sig);
-        let can_write = |ty| is_write_context(ty) || (imports_context && is_plain_context(ty));
-        let context = parameters.pop_if(|last| can_write(&last.ty) || is_read_context(&last.ty));
+        let can_write =
+            |ty| is_write_context(ty, root) || (imports_context && is_plain_context(ty));
+        let context =
+            parameters.pop_if(|last| can_write(&last.ty) || is_read_context(&last.ty, root));
         if let Some(context) = context.filter(|context| !is_write && can_write(&context.ty)) {
             let message = "a read's context is `&QueryContext`, and no argument can be `&mut`; to \
                            set timers or send events, make this method a write with `&mut self`";

@@ -20,7 +20,9 @@ pub(crate) enum Flavor {
 pub(crate) fn generate(block: &Block, client: &Ident, flavor: Flavor) -> TokenStream {
     let state = block.state();
     let allow = block.allowed_lints();
-    let methods = quote!(::hovercraft::methods);
+    let root = block.root();
+    let link = root.link();
+    let methods = quote!(#root::methods);
     let (stream, bound, receiver, lent, lend) = match flavor {
         Flavor::Blocking => (
             format_ident!("Watch"),
@@ -52,18 +54,24 @@ pub(crate) fn generate(block: &Block, client: &Ident, flavor: Flavor) -> TokenSt
 
     // A method of the service wins, and `from` still leads to ours.
     let waiting_method = (!block.has_method("waiting")).then(|| {
+        let doc = format!(
+            "Returns a client whose reads return once they have news. See \
+             [`Waiting`]({link}::methods::Waiting)."
+        );
         quote! {
-            /// Returns a client whose reads return once they have news. See
-            /// [`Waiting`](hovercraft::methods::Waiting).
+            #[doc = #doc]
             pub fn waiting(#receiver) -> #client<#methods::Waiting<#lent>> {
                 #client(#methods::Waiting::new(#lend))
             }
         }
     });
     let watch_method = (!block.has_method("watch")).then(|| {
+        let doc = format!(
+            "Returns the reads as streams of their latest result. See \
+             [`Watch`]({link}::methods::Watch)."
+        );
         quote! {
-            /// Returns the reads as streams of their latest result. See
-            /// [`Watch`](hovercraft::methods::Watch).
+            #[doc = #doc]
             pub fn watch(#receiver) -> #watch<#lent> {
                 #watch(#lend)
             }
@@ -71,7 +79,7 @@ pub(crate) fn generate(block: &Block, client: &Ident, flavor: Flavor) -> TokenSt
     });
 
     let doc = format!(
-        "The reads of `{}`, each as a [`{stream}`](hovercraft::methods::{stream}).",
+        "The reads of `{}`, each as a [`{stream}`]({link}::methods::{stream}).",
         block.name()
     );
     quote! {

@@ -7,6 +7,7 @@ use syn::visit_mut::{self, VisitMut};
 use syn::{Expr, ExprMethodCall, Ident, ImplItemFn, Item, Pat, UnOp};
 
 use crate::method::typed_parameters;
+use crate::root::Root;
 use crate::types::is_named_context;
 
 /// The variables that hold the service and the context.
@@ -15,11 +16,11 @@ struct Scope {
     context: Option<Ident>,
 }
 
-pub(crate) fn restore_fields(function: &mut ImplItemFn, imports_context: bool) {
+pub(crate) fn restore_fields(function: &mut ImplItemFn, root: &Root, imports_context: bool) {
     let parameters = typed_parameters(&function.sig);
     let context = parameters
         .into_iter()
-        .find(|it| is_named_context(&it.ty, imports_context));
+        .find(|it| is_named_context(&it.ty, root, imports_context));
     let mut scope = Scope {
         state: function.sig.receiver().map(|it| it.self_token.into()),
         context: context.and_then(|it| name_of(&it.pat)),

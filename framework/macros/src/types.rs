@@ -4,6 +4,8 @@ use proc_macro2::{Group, TokenStream, TokenTree};
 use quote::{ToTokens as _, quote};
 use syn::{Error, GenericArgument, Path, PathArguments, Result, Type, TypeReference};
 
+use crate::root::Root;
+
 /// Removes parentheses, and the invisible groups in which `macro_rules!` passes a type.
 pub(crate) fn peel(ty: &Type) -> &Type {
     match ty {
@@ -30,9 +32,9 @@ pub(crate) fn as_path(ty: &Type) -> Option<&Path> {
 /// Whether `ty` can only be the context of a write, rather than a user's type called `Context`.
 ///
 /// No argument can be borrowed mutably, so this also recognizes an alias.
-pub(crate) fn is_write_context(ty: &Type) -> bool {
+pub(crate) fn is_write_context(ty: &Type, root: &Root) -> bool {
     let is_mutable = as_reference(ty).is_some_and(|it| it.mutability.is_some());
-    let is_ours = |path: &Path| path.segments[0].ident == "hovercraft" || has_lifetime(path);
+    let is_ours = |path: &Path| root.contains(path) || has_lifetime(path);
     is_mutable || reference_to(ty, "Context").is_some_and(is_ours)
 }
 
@@ -42,14 +44,14 @@ pub(crate) fn is_plain_context(ty: &Type) -> bool {
 }
 
 /// Whether `ty` is certain to borrow our `Context`, even in a helper, which may take any `&mut`.
-pub(crate) fn is_named_context(ty: &Type, imports_context: bool) -> bool {
-    reference_to(ty, "Context").is_some_and(|path| path.segments[0].ident == "hovercraft")
+pub(crate) fn is_named_context(ty: &Type, root: &Root, imports_context: bool) -> bool {
+    reference_to(ty, "Context").is_some_and(|path| root.contains(path))
         || (imports_context && is_plain_context(ty))
 }
 
 /// Whether `ty` is spelled like the context of a read. rustc checks that it is.
-pub(crate) fn is_read_context(ty: &Type) -> bool {
-    reference_to(ty, "QueryContext").is_some() && !is_write_context(ty)
+pub(crate) fn is_read_context(ty: &Type, root: &Root) -> bool {
+    reference_to(ty, "QueryContext").is_some() && !is_write_context(ty, root)
 }
 
 /// Returns the path of the type that `ty` borrows, if its last segment is `name`.

@@ -267,3 +267,37 @@ fn names_do_not_collide_with_the_generated_code() -> Result<(), CallError> {
     assert_eq!(method.forms[0].arguments, ["type", "context", "serializer"]);
     Ok(())
 }
+
+mod sdk {
+    pub(super) use hovercraft as smr;
+}
+
+#[test]
+fn the_crate_may_have_another_path() -> Result<(), CallError> {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Till {
+        total: u32,
+    }
+
+    #[sdk::smr::service(crate = "sdk::smr")]
+    impl Till {
+        pub fn add(&mut self, amount: &u32, context: &mut sdk::smr::Context<'_>) -> u32 {
+            _ = context.transaction(self, |till, _| {
+                till.total += 100;
+                Err::<(), ()>(())
+            });
+            self.total += amount;
+            self.total
+        }
+
+        #[cfg(test)]
+        pub fn total(&self) -> u32 {
+            self.total
+        }
+    }
+
+    let mut till = TillClient::from(Harness::new(Till::default));
+    assert_eq!(till.add(&3)?, 3);
+    assert_eq!(till.total()?, 3);
+    Ok(())
+}
