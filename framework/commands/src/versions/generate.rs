@@ -253,7 +253,7 @@ impl HistoryGenerator<'_> {
             // A panic in a read only fails that request.
             Some(panic) if !matches!(step.call, Call::Read(_)) => {
                 Err(cannot_record(format!("at {}, {panic}", step.title()))
-                    .means("Such a panic would stop every node of a cluster.")
+                    .means("In a cluster, such a panic would fail the call and delay others.")
                     .todo("Have the service return an error in its reply instead."))
             }
             _ => Ok(step),
