@@ -4,8 +4,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
 use history::subject::Subject;
-use hovercraft_config::ClientOptions;
-use hovercraft_config::ClusterConfig;
+use hovercraft_config::{ClientOptions, ClusterConfig, Durability, LocalPorts};
 use hovercraft_control::node::{Offline, ServiceFactory, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{ClientHello, Descriptor, Fit, Message, Method};
@@ -38,6 +37,9 @@ pub struct FrontEnd {
     /// Returns the command line of a client for the given port.
     pub client: fn(u16) -> String,
 }
+
+/// Creates a service's initial state with the resources that it needs, or says why it can't.
+pub type Create<S> = Arc<dyn Fn(&ClusterConfig) -> Result<S, String> + Send + Sync>;
 
 /// Creates the workload for `demo`, given the total number of operations to keep in flight.
 pub type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
@@ -160,7 +162,7 @@ pub struct AnyApp {
     pub requests: Option<RequestGenerator>,
     /// Whether `requests` is only the default, which `record` replaces with one that sees replies.
     pub has_default_requests: bool,
-    /// The service as `record` runs it: called directly, without a node or external resources.
+    /// The service as `record` runs it: called directly, without a node.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
     client_hello: fn() -> Result<ClientHello, String>,
@@ -209,41 +211,59 @@ impl AnyApp {
         }
     }
 
-    /// Sets the generator of random requests. `new_service` creates the service's initial state.
-    ///
-    /// Unless the service has [its own workload](Self::set_checked), `demo` sends these requests
-    /// and checks the replies by replaying what the nodes executed.
-    pub fn set_requests<K: 'static, S: Runnable<K> + 'static>(
+    /// Sets the generator of random requests.
+    pub fn set_requests<K, S: Runnable<K>>(
         &mut self,
-        new_service: Arc<dyn Fn() -> S + Send + Sync>,
         generate: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
     ) {
-        let generate: RequestGenerator = Arc::new(move |rng, client| {
+        self.requests = Some(Arc::new(move |rng, client| {
             let request = S::encode(generate(rng, client));
             (classify::<K, S>(&request), request)
-        });
-        self.requests = Some(Arc::clone(&generate));
-
-        let has_own_workload = self.checked.is_some() && self.recording_factory.is_none();
-        if has_own_workload {
-            return;
-        }
-
-        let new_recorded = Arc::clone(&new_service);
-        self.recording_factory = Some(ServiceFactory::new(move || {
-            Recorded::new(new_recorded().into_state_machine())
         }));
+    }
 
+    /// Makes `create` the source of every instance of the service, in nodes, `record` and `demo`.
+    /// Call this last, because it uses the other settings.
+    ///
+    /// Unless the service has its own workload, `demo` sends the random requests and checks the
+    /// replies by replaying what the nodes executed.
+    pub fn set_create<K: 'static, S: Runnable<K> + 'static>(&mut self, create: &Create<S>) {
+        let create_in_node = Arc::clone(create);
+        self.factory = ServiceFactory::fallible(move |config| create_in_node(config));
+        let new = self.standalone(create);
+        self.candidate = Some(Candidate::new::<K, S>(Arc::clone(&new)));
+
+        let (Some(generate), None) = (self.requests.clone(), &self.checked) else {
+            return;
+        };
+        let create = Arc::clone(create);
+        self.recording_factory = Some(ServiceFactory::fallible(move |config| {
+            Ok(Recorded::new(create(config)?.into_state_machine()))
+        }));
         self.checked = Some(Box::new(move |_| {
-            let new_service = Arc::clone(&new_service);
-            let new_replica = move || Replica::new(new_service().into_state_machine());
+            let new = Arc::clone(&new);
             Box::new(Replay::new(
                 Arc::clone(&generate),
-                new_replica,
+                move || Replica::new(new().into_state_machine()),
                 request_text::<K, S>,
                 reply_text::<K, S>,
             ))
         }));
+    }
+
+    /// Returns a constructor for instances that belong to no cluster. It panics if `create` fails.
+    pub fn standalone<S: 'static>(&self, create: &Create<S>) -> Arc<dyn Fn() -> S + Send + Sync> {
+        let configure = self.configure;
+        let config = LazyLock::new(move || standalone_config(configure));
+        let create = Arc::clone(create);
+        Arc::new(move || create(&config).unwrap_or_else(|why| panic!("{}", cannot_create(&why))))
+    }
+
+    /// Reports why a [standalone](Self::standalone) instance can't be created, if so.
+    pub(crate) fn check_standalone(&self) -> Result<(), Failure> {
+        TrialService::new(&self.factory, &standalone_config(self.configure))
+            .map(drop)
+            .map_err(|why| Failure::new(cannot_create(&why)))
     }
 
     /// Adds the JSON interface `F` to a service whose requests and replies are raw bytes.
@@ -320,20 +340,6 @@ impl AnyApp {
         options.interface = (self.client_hello)().map_err(Failure::new)?;
         options.service = Some(self.name.clone());
         Ok(())
-    }
-
-    /// Sets a `demo` workload that verifies replies itself, so the nodes don't record their writes.
-    pub fn set_checked(&mut self, new_load: NewCheckedLoad) {
-        self.checked = Some(new_load);
-        self.recording_factory = None;
-    }
-
-    /// Replaces the `create` function passed to [`new`](Self::new).
-    pub fn set_create<K: 'static, S: Runnable<K> + 'static>(
-        &mut self,
-        create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
-    ) {
-        self.factory = ServiceFactory::fallible(create);
     }
 
     pub(crate) fn offline_config(&self, config: &ClusterConfig) -> ClusterConfig {
@@ -422,6 +428,19 @@ impl AnyApp {
     }
 }
 
+fn standalone_config(configure: fn(&mut ClusterConfig)) -> ClusterConfig {
+    let mut config = ClusterConfig::local(1, &LocalPorts::default());
+    config.durability = Some(Durability::Memory);
+    configure(&mut config);
+    // Don't generate a key file as a side effect of the service asking for the keys.
+    config.insecure = true;
+    config
+}
+
+fn cannot_create(why: &str) -> String {
+    format!("cannot create the service outside a cluster: {why}")
+}
+
 fn request_text<K, S: Runnable<K>>(request: &[u8]) -> String {
     S::show_request(request).unwrap_or_else(|| S::request_text(request))
 }
@@ -490,7 +509,7 @@ mod tests {
         let suggestion = |read_at: u32| {
             let drawn = AtomicU32::new(0);
             let mut app = AnyApp::new("stock", |_| Ok(Stock::default()));
-            app.set_requests(Arc::new(Stock::default), move |_, _| {
+            app.set_requests::<_, Stock>(move |_, _| {
                 if drawn.fetch_add(1, Ordering::Relaxed) == read_at {
                     Request::Show
                 } else {

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use history::subject::Subject;
 #[cfg(feature = "bench")]
 use hovercraft_bench::workload::{RandomWorkload, Workload};
-use hovercraft_commands::any_app::FrontEnd;
-use hovercraft_commands::versions::Candidate;
+use hovercraft_commands::any_app::{Create, FrontEnd};
 use hovercraft_commands::{AnyApp, Runnable};
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::service::BoxError;
@@ -37,6 +36,7 @@ use crate::subcommand::Command;
 pub struct App<S, K> {
     app: AnyApp,
     new: Arc<dyn Fn() -> S + Send + Sync>,
+    prepare: fn(&mut S, &ClusterConfig) -> Result<(), BoxError>,
     #[cfg(feature = "bench")]
     workloads: Vec<Box<dyn Workload>>,
     #[cfg(feature = "sim")]
@@ -52,12 +52,10 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     pub fn new(name: impl Into<String>, new: impl Fn() -> S + Send + Sync + 'static) -> Self {
         let new = Arc::new(new);
         let create = Arc::clone(&new);
-        let mut app = AnyApp::new(&name.into(), move |_| Ok(create()));
-        app.candidate = Some(Candidate::new::<K, S>(new.clone()));
-
         Self {
-            app,
+            app: AnyApp::new(&name.into(), move |_| Ok(create())),
             new,
+            prepare: |_, _| Ok(()),
             #[cfg(feature = "bench")]
             workloads: Vec::new(),
             #[cfg(feature = "sim")]
@@ -89,7 +87,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         mut self,
         generate: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
     ) -> Self {
-        self.app.set_requests(Arc::clone(&self.new), generate);
+        self.app.set_requests::<K, S>(generate);
         self
     }
 
@@ -102,14 +100,11 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Sets a hook that acquires external resources, such as a child process, for each new instance
     /// of the service.
     ///
-    /// If the hook fails, the node reports the error and doesn't start.
+    /// If the hook fails, the node reports the error and doesn't start. It also runs for the
+    /// instances that `record`, `demo`'s check and the default simulation create outside a node,
+    /// several at a time. Those get the configuration of one in-memory node without keys.
     pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), BoxError>) -> Self {
-        let new = Arc::clone(&self.new);
-        self.app.set_create(move |config| {
-            let mut service = new();
-            prepare(&mut service, config).map_err(|error| error.to_string())?;
-            Ok(service)
-        });
+        self.prepare = prepare;
         self
     }
 
@@ -187,7 +182,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         // This comes first, because only the simulator's own default knows the clients' keys.
         #[cfg(feature = "sim")]
         if self.simulation.is_none() {
-            let new = Arc::clone(&self.new);
+            let new = self.app.standalone(&self.create());
             let check = simulator::check::<S, K>(move || new());
             let check = match self.app.requests.clone() {
                 Some(generate) => check.encoded_requests(move |rng, client| {
@@ -214,8 +209,19 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         contents
     }
 
+    fn create(&self) -> Create<S> {
+        let (new, prepare) = (Arc::clone(&self.new), self.prepare);
+        Arc::new(move |config| {
+            let mut service = new();
+            prepare(&mut service, config).map_err(|error| error.to_string())?;
+            Ok(service)
+        })
+    }
+
     /// Erases the service's type and adds it to `contents`.
-    pub(crate) fn add_to(self, contents: &mut Contents) {
+    pub(crate) fn add_to(mut self, contents: &mut Contents) {
+        self.app.set_create::<K, S>(&self.create());
+
         #[cfg(feature = "bench")]
         {
             let workloads = &mut contents.workloads.by_app;

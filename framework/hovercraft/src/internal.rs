@@ -40,8 +40,7 @@ impl<S, K> AppExt for App<S, K> {
         mut self,
         new: impl Fn(usize) -> L + Send + Sync + 'static,
     ) -> Self {
-        self.erased_mut()
-            .set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
+        self.erased_mut().checked = Some(Box::new(move |in_flight| Box::new(new(in_flight))));
         self
     }
 

@@ -38,6 +38,7 @@ mod operator_tools;
 mod paths;
 mod pauses;
 mod platforms;
+mod prepared;
 mod quota;
 #[cfg(target_os = "linux")]
 mod redis;

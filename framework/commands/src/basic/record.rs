@@ -58,6 +58,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .candidate
         .as_ref()
         .ok_or_else(|| Failure::usage("this service can only run inside a node"))?;
+    app.check_standalone()?;
 
     let key_names = Vec::from_iter(args.key_names.iter().map(String::as_str));
     let summary = record(

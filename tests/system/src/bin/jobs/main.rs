@@ -24,6 +24,7 @@
 //! | `alarms` | 1 | slow timers that are due together |
 //! | `hangs`, `-parallel`, `-embedded` | 1 | calls that hang or overflow the stack |
 //! | `depot`, `vaults` | 1 | a typed and a parallel service, whose data is in the samples |
+//! | `prepared` | 1 | needs its `prepare` hook |
 //! | `host` | 1 | nests the commands in its own clap parser |
 
 mod alarms;
@@ -34,6 +35,7 @@ mod frozen;
 mod hangs;
 mod host;
 mod hosts;
+mod prepared;
 mod register;
 mod rows;
 mod shop;
@@ -364,6 +366,7 @@ fn main() -> ExitCode {
         "hangs-parallel" => run::<hovercraft::service::Parallel<hangs::Hangs>>(),
         "hangs-embedded" => embed_hangs(),
         "host" => host::main(),
+        "prepared" => prepared::main(),
         "hosts-plain" => run::<hosts::plain::Hosts>(),
         "hosts-flawed" => run::<hosts::flawed::Hosts>(),
         "hosts-hidden" => run::<hosts::hidden::Hosts>(),
