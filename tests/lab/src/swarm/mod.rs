@@ -8,6 +8,7 @@
 
 mod bugs;
 mod catch_up;
+mod dice;
 mod failed_calls;
 mod fragile;
 mod ledger;
@@ -18,6 +19,7 @@ mod registers;
 mod rekeying;
 mod reminders;
 mod rows;
+mod scans;
 mod starts;
 mod timelines;
 mod typed;

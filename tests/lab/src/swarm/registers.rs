@@ -349,8 +349,9 @@ impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
     }
 
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
+        let claimed = parts.iter().count();
         witness::across(parts, Self::witness, context, |first, context| {
-            first.fire(id, context)
+            first.fire(id, claimed, context)
         });
     }
 }
@@ -393,7 +394,7 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.witness.fire(id, context);
+        self.witness.fire(id, 0, context);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {

@@ -1,10 +1,12 @@
 //! The part of the test service that sets timers and sends events.
 //!
-//! It tracks its own timers, and panics if one fires early, twice or out of order. See
+//! It tracks its own timers, and panics if one fires early, twice, out of order or on the wrong
+//! partitions, or if the context says something else about them. See
 //! docs/internals/protocol/invariants.md#timers-fire-once.
 
 use std::collections::BTreeMap;
 
+use hovercraft_core::service::MIGRATION_TIMER;
 use hovercraft_core::{ClientId, Context, QueryContext};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
@@ -23,8 +25,17 @@ const FLOOD: u64 = 1_030;
 /// The timers that one partition expects.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Reminders {
-    /// Each timer's deadline in nanoseconds and the client to notify, by id.
-    pending: BTreeMap<u64, (u64, ClientId)>,
+    pending: BTreeMap<u64, Reminder>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Reminder {
+    /// The deadline, in nanoseconds.
+    at: u64,
+    /// The client to notify.
+    client: ClientId,
+    /// How many partitions it has claimed, or 0 if it's an ordinary timer.
+    claimed: usize,
 }
 
 impl Reminders {
@@ -39,6 +50,11 @@ impl Reminders {
         let mut rng = SmallRng::seed_from_u64(context.seed() ^ seed);
         let id = rng.random_range(0..IDS);
         let now = context.now().as_nanos();
+        let reminder = |at| Reminder {
+            at,
+            client,
+            claimed: 0,
+        };
         let (count, words) = match rng.random_range(0..1_000) {
             0..400 => {
                 // The earliest choice is in the past.
@@ -46,7 +62,7 @@ impl Reminders {
                 context
                     .set_timer(id, Instant::from_nanos(at))
                     .expect("there are few timers");
-                self.pending.insert(id, (at.max(now + 1), client));
+                self.pending.insert(id, reminder(at.max(now + 1)));
                 return Some((id, Instant::from_nanos(at)));
             }
             400..500 => {
@@ -65,7 +81,7 @@ impl Reminders {
                     context
                         .set_timer(id, Instant::from_nanos(at))
                         .expect("there are few timers");
-                    self.pending.insert(id, (at, client));
+                    self.pending.insert(id, reminder(at));
                 }
                 return None;
             }
@@ -77,23 +93,58 @@ impl Reminders {
         None
     }
 
-    /// Handles timer `id`, and returns any new timer like [`Self::act`].
-    pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
+    /// Records that timer `id` has claimed this many partitions.
+    pub(super) fn claim(&mut self, id: u64, partitions: usize) {
+        let reminder = self.pending.get_mut(&id).expect("it has just been set");
+        reminder.claimed = partitions;
+    }
+
+    /// Handles timer `id`, which has got the `claimed` partitions. Returns any new timer like
+    /// [`Self::act`].
+    pub(super) fn fire(
+        &mut self,
+        id: u64,
+        claimed: usize,
+        context: &mut Context<'_>,
+    ) -> Option<(u64, Instant)> {
         assert_eq!(
             Some(id),
             self.due(context),
             "this timer fires, but is not the next one that is due"
         );
-        let (_, client) = self.pending.remove(&id)?;
+        let reminder = self.pending.remove(&id)?;
+        assert_eq!(claimed, reminder.claimed, "a timer gets other partitions");
+        self.check(context);
         // If bursts led to more bursts, the cluster might never become idle.
         if id >= IDS {
             return None;
         }
-        self.act(client, id, context)
+        self.act(reminder.client, id, context)
+    }
+
+    /// Compares what `context` says about the timers with what we expect.
+    pub(super) fn check(&self, context: &mut Context<'_>) {
+        let now = context.now().as_nanos();
+        let id = context.token() % IDS;
+        let at = self.pending.get(&id).map(|reminder| reminder.at);
+        assert_eq!(
+            (context.is_timer_pending(id), context.is_timer_overdue(id)),
+            (at.is_some(), at.is_some_and(|at| at <= now)),
+            "timer {id} is in the wrong state"
+        );
+        assert_eq!(
+            context.effects().timers.len(),
+            self.pending.len(),
+            "the wrong number of timers is pending"
+        );
+        assert!(
+            context.set_timer(MIGRATION_TIMER, Instant::ZERO).is_err(),
+            "a service can set the reserved timer"
+        );
     }
 
     fn due(&self, context: &QueryContext) -> Option<u64> {
-        let (at, id) = self.pending.iter().map(|(id, (at, _))| (*at, *id)).min()?;
+        let (at, id) = self.pending.iter().map(|(id, it)| (it.at, *id)).min()?;
         if at > context.now().as_nanos() {
             return None;
         }

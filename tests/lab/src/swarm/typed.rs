@@ -15,10 +15,11 @@ use hovercraft_core::service::{
 };
 use hovercraft_core::table::Table;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
-use rand::RngExt;
 use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
+use super::scans::{self, Model, ModelRow};
 use super::witness::{self, Witness};
 use simulator::check::{CallResult, Check, Executed, SimulatedClient, Simulation, check};
 use simulator::streams::scramble;
@@ -35,7 +36,7 @@ const AMPLE_BUDGET: u64 = 100_000;
 /// Tag bit: the write also changes a row.
 const WRITES_ROW: u64 = 1 << 61;
 /// Rows per partition.
-const ROWS: u64 = 5;
+const ROWS: u64 = 8;
 
 pub(super) fn simulation(schemas: Schemas) -> Simulation {
     let first = check_of::<first::Counts>();
@@ -177,11 +178,30 @@ fn find_bad_retry(log: &Executed, schemas: Schemas) -> Option<String> {
     None
 }
 
-fn row_of(tag: u64) -> Option<u64> {
+/// Deletes a row or lets `count` change it, if `tag` asks for that, and checks the table.
+///
+/// A value in the `model` counts a row's writes, and in its high half those under version 2.
+fn write_row<R: ModelRow<Key = u64> + Default>(
+    (rows, model): (&mut Table<u64, R>, &mut Model),
+    (tag, version): (u64, u32),
+    count: impl FnOnce(&mut R),
+) {
     if tag & WRITES_ROW == 0 {
-        return None;
+        return;
     }
-    Some(1 + scramble(tag) % ROWS)
+
+    let rng = &mut SmallRng::seed_from_u64(tag);
+    let key = rng.random_range(0..ROWS);
+    if rng.random_bool(0.2) {
+        let expected = model.remove(&key).map(R::of);
+        assert_eq!(rows.delete(&key), expected, "the wrong row is deleted");
+    } else {
+        let mut row = rows.get(&key).unwrap_or_default();
+        count(&mut row);
+        rows.put(&key, &row);
+        *model.entry(key).or_default() += 1 | u64::from(version > 1) << 32;
+    }
+    scans::check_reads(rows, model, rng);
 }
 
 /// A request's register, which selects its partition, and its tag for the [`Witness`].
@@ -202,8 +222,8 @@ trait Version: Message + Clone + Default + Send + Sync {
     /// The inverse of [`Version::request`].
     fn parse(request: &Self::Request) -> (Class, Target);
 
-    /// Counts a write, and also in `row` if given.
-    fn count(&mut self, row: Option<u64>);
+    /// Counts a write with this `tag`, while `version` is active.
+    fn count(&mut self, tag: u64, version: u32);
 
     /// Returns the count that replies report while `version` is active.
     fn reported(&self, version: u32) -> u64;
@@ -214,17 +234,34 @@ trait Version: Message + Clone + Default + Send + Sync {
 }
 
 mod first {
-    use super::{Class, Deserialize, Serialize, Table, Target, Version};
+    use super::{
+        Class, Deserialize, Model, ModelRow, ROWS, Serialize, Table, Target, Version, write_row,
+    };
 
     #[derive(Clone, Default, Serialize, Deserialize)]
     pub(super) struct Counts {
         writes: u64,
         rows: Table<u64, Row>,
+        model: Model,
     }
 
-    #[derive(Default, Serialize, Deserialize)]
+    #[derive(PartialEq, Debug, Default, Serialize, Deserialize)]
     struct Row {
         writes: u64,
+    }
+
+    impl ModelRow for Row {
+        type Key = u64;
+
+        const KEYS: u64 = ROWS;
+
+        fn key(number: u64) -> u64 {
+            number
+        }
+
+        fn of(writes: u64) -> Self {
+            Self { writes }
+        }
     }
 
     #[derive(Serialize, Deserialize)]
@@ -252,13 +289,11 @@ mod first {
             }
         }
 
-        fn count(&mut self, row: Option<u64>) {
+        fn count(&mut self, tag: u64, version: u32) {
             self.writes += 1;
-            if let Some(key) = row {
-                let mut row = self.rows.get(&key).unwrap_or_default();
+            write_row((&mut self.rows, &mut self.model), (tag, version), |row| {
                 row.writes += 1;
-                self.rows.put(&key, &row);
-            }
+            });
         }
 
         fn reported(&self, _: u32) -> u64 {
@@ -269,22 +304,42 @@ mod first {
 }
 
 mod extended {
-    use super::{Class, Deserialize, Serialize, Table, Target, Version};
+    use super::{
+        Class, Deserialize, Model, ModelRow, ROWS, Serialize, Table, Target, Version, write_row,
+    };
 
     #[derive(Clone, Default, Serialize, Deserialize)]
     pub(super) struct Counts {
         writes: u64,
         rows: Table<u64, Row>,
+        model: Model,
         /// Writes since the upgrade. Until then, this differs between replicas.
         #[serde(default)]
         newer_writes: u64,
     }
 
-    #[derive(Default, Serialize, Deserialize)]
+    #[derive(PartialEq, Debug, Default, Serialize, Deserialize)]
     struct Row {
         writes: u64,
         #[serde(default)]
         newer_writes: u64,
+    }
+
+    impl ModelRow for Row {
+        type Key = u64;
+
+        const KEYS: u64 = ROWS;
+
+        fn key(number: u64) -> u64 {
+            number
+        }
+
+        fn of(counts: u64) -> Self {
+            Self {
+                writes: counts & u64::from(u32::MAX),
+                newer_writes: counts >> 32,
+            }
+        }
     }
 
     #[derive(Serialize, Deserialize)]
@@ -315,15 +370,13 @@ mod extended {
             }
         }
 
-        fn count(&mut self, row: Option<u64>) {
+        fn count(&mut self, tag: u64, version: u32) {
             self.writes += 1;
             self.newer_writes += 1;
-            if let Some(key) = row {
-                let mut row = self.rows.get(&key).unwrap_or_default();
+            write_row((&mut self.rows, &mut self.model), (tag, version), |row| {
                 row.writes += 1;
                 row.newer_writes += 1;
-                self.rows.put(&key, &row);
-            }
+            });
         }
 
         fn reported(&self, version: u32) -> u64 {
@@ -380,7 +433,7 @@ mod migrated {
             }
         }
 
-        fn count(&mut self, _: Option<u64>) {
+        fn count(&mut self, _: u64, _: u32) {
             self.0 += 2;
         }
 
@@ -405,6 +458,8 @@ mod migrated {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter<V> {
     witness: Witness,
+    /// The version of the last write or call of `upgraded`, or 0 before the first.
+    version: u32,
     counts: V,
 }
 
@@ -412,8 +467,21 @@ impl<V: Version> Counter<V> {
     fn map<W>(self, convert: impl FnOnce(V) -> W) -> Counter<W> {
         Counter {
             witness: self.witness,
+            version: self.version,
             counts: convert(self.counts),
         }
+    }
+
+    /// Counts a write, and returns the count for its reply.
+    fn count(&mut self, tag: u64, context: &QueryContext) -> u64 {
+        let version = context.version();
+        assert!(
+            [0, version].contains(&self.version),
+            "the version has changed without a call of `upgraded`"
+        );
+        self.version = version;
+        self.counts.count(tag, version);
+        self.counts.reported(version)
     }
 
     fn witness(&mut self) -> &mut Witness {
@@ -436,8 +504,7 @@ impl<V: Version> Service for Counter<V> {
     fn apply(&mut self, request: V::Request, context: &mut Context<'_>) -> (u64, u64) {
         let (_, Target { tag, .. }) = V::parse(&request);
         self.witness.write(tag, context);
-        self.counts.count(row_of(tag));
-        (self.counts.reported(context.version()), self.witness.hash())
+        (self.count(tag, context), self.witness.hash())
     }
 
     fn query(&self, _: V::Request, context: &QueryContext) -> (u64, u64) {
@@ -452,7 +519,7 @@ impl<V: Version> Service for Counter<V> {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.witness.fire(id, context);
+        self.witness.fire(id, 0, context);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
@@ -461,6 +528,14 @@ impl<V: Version> Service for Counter<V> {
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
         self.witness.record_session(client, Some(reason), context);
+    }
+
+    fn upgraded(&mut self, from: u32, context: &mut Context<'_>) {
+        assert!(
+            (from, context.version()) == (1, 2) && self.version < 2,
+            "`upgraded` is called twice, or with the wrong versions"
+        );
+        self.version = 2;
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -493,8 +568,7 @@ impl<V: Version> ParallelService for Counter<V> {
         let hash = witness::across(parts, Self::witness, context, |first, context| {
             first.write(tag, context)
         });
-        parts[register].counts.count(row_of(tag));
-        (parts[register].counts.reported(context.version()), hash)
+        (parts[register].count(tag, context), hash)
     }
 
     fn query_across(
@@ -510,8 +584,9 @@ impl<V: Version> ParallelService for Counter<V> {
     }
 
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
+        let claimed = parts.iter().count();
         witness::across(parts, Self::witness, context, |first, context| {
-            first.fire(id, context)
+            first.fire(id, claimed, context)
         });
     }
 

@@ -4,7 +4,7 @@
 //! their contexts, and every reply contains that hash. A request therefore gets a different reply
 //! if it overtakes another call in its partition, or sees a different time of day.
 //!
-//! Only the service sees its tokens and ids, so the witness also checks that they increase.
+//! Only the service sees its tokens, ids and random numbers, so the witness also checks those.
 
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 
+use super::dice;
 use super::reminders::Reminders;
 use simulator::check::SimulatedClient;
 use simulator::streams::scramble;
@@ -29,7 +30,10 @@ const REMINDS: u64 = 1 << 63;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Witness {
     hash: u64,
-    /// Token, seed and id of the last mutating call.
+    /// The index of the last write.
+    index: u64,
+    /// Log time, token, seed and id of the last mutating call.
+    now: Instant,
     token: u64,
     seed: u64,
     id: (u64, u64),
@@ -47,6 +51,7 @@ impl Witness {
     ///
     /// Only some states look at the time, because that sends a direct read down a different path.
     pub(super) fn read(&self, context: &QueryContext) -> u64 {
+        assert!(context.index() >= self.index, "a read has an old index");
         if !self.hash.is_multiple_of(4) {
             let inputs = [
                 context.index(),
@@ -57,12 +62,16 @@ impl Witness {
                 .into_iter()
                 .fold(self.hash, |hash, input| scramble(hash ^ input));
         }
+        self.check_time(context);
         self.hash_after(0, context)
     }
 
     /// Records a write. Returns the id and deadline of the timer that it set, if any.
     pub(super) fn write(&mut self, tag: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
+        assert!(context.index() > self.index, "a write has an old index");
+        self.index = context.index();
         self.record(tag, context);
+        self.reminders.check(context);
 
         let client = context.client()?;
         if tag & REMINDS == 0 {
@@ -72,10 +81,16 @@ impl Witness {
         self.reminders.act(client, tag, context)
     }
 
-    /// Records a timer, and returns any new timer like [`Self::write`].
-    pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
-        self.record(id, context);
-        self.reminders.fire(id, context)
+    /// Records a timer that runs on `claimed` partitions, or 0 if it's an ordinary one. Returns any
+    /// new timer like [`Self::write`].
+    pub(super) fn fire(
+        &mut self,
+        id: u64,
+        claimed: usize,
+        context: &mut Context<'_>,
+    ) -> Option<(u64, Instant)> {
+        self.record_callback(id, context);
+        self.reminders.fire(id, claimed, context)
     }
 
     /// Records that a session opened, or closed if `end` is given.
@@ -85,7 +100,8 @@ impl Witness {
         end: Option<SessionEnd>,
         context: &mut Context<'_>,
     ) {
-        self.record(client.0 << 2 | end.map_or(3, |end| end as u64), context);
+        self.record_callback(client.0 << 2 | end.map_or(3, |end| end as u64), context);
+        self.reminders.check(context);
         if self.callbacks_remind {
             self.reminders.act(client, self.hash, context);
         }
@@ -95,6 +111,19 @@ impl Witness {
     pub(super) fn upgrade(&mut self, context: &QueryContext) {
         self.check_token(context.token());
         self.hash = self.hash_after(0, context);
+    }
+
+    fn record_callback(&mut self, input: u64, context: &mut Context<'_>) {
+        assert_eq!(
+            (
+                context.client(),
+                context.client_key(),
+                context.is_operator()
+            ),
+            (None, None, false),
+            "a callback has a caller"
+        );
+        self.record(input, context);
     }
 
     /// Checks and hashes a mutating call.
@@ -110,8 +139,22 @@ impl Witness {
         self.id = second;
         self.seed = context.seed();
         self.check_token(context.token());
+        self.check_time(context);
+        self.now = context.now();
+        if self.seed.is_multiple_of(32) {
+            dice::check(context);
+        }
 
         self.hash = self.hash_after(input ^ second.1, context);
+    }
+
+    fn check_time(&self, context: &QueryContext) {
+        let now = context.now();
+        assert!(now >= self.now, "the time {now:?} follows {:?}", self.now);
+        assert!(
+            context.has_passed(now) && !context.has_passed(now + Duration::from_nanos(1)),
+            "deadlines must pass exactly at their time"
+        );
     }
 
     fn check_token(&mut self, token: u64) {
@@ -160,6 +203,9 @@ pub(super) fn across<S>(
         parts
             .set_timer(context, id, at)
             .expect("there are few timers");
+        let claimed = parts.iter().count();
+        let first = parts.iter_mut().next().expect("it has set the timer");
+        witness(first).reminders.claim(id, claimed);
     }
 
     for other in parts.iter_mut().skip(1) {
