@@ -28,7 +28,8 @@ fn recording_does_not_change_a_run() {
         // Leave out the phases that use their own cluster, because they aren't recorded.
         let seed = swarm::seed_of(3, number);
         let without = format!(
-            "--seed {seed} --without overload,catch-up,starts,timelines,rekeying,bugs,failed-calls,logs"
+            "--seed {seed} --without overload,catch-up,starts,timelines,rekeying,bugs,failed-calls,\
+             scripts,logs"
         );
         let case = registers().parse(&without).unwrap();
         let run = |recording| registers().run_options(&case, &case.options(), recording);

@@ -95,7 +95,8 @@ fn a_wait_is_in_time_or_late_or_stalled() {
 fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in sample(0..10, 1) {
-        let without = "schemas,overload,catch-up,starts,timelines,rekeying,bugs,failed-calls,logs";
+        let without = "schemas,overload,catch-up,starts,timelines,rekeying,bugs,failed-calls,\
+                       scripts,logs";
         let case = simulation
             .parse(&format!(
                 "--seed {} --without {without}",

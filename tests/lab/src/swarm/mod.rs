@@ -2,9 +2,9 @@
 //!
 //! After a clean run, some seeds continue with a second cluster. They overload it ([`Overload`]),
 //! let a follower catch up ([`CatchUp`]), stop and start its nodes ([`Starts`]), restore or recover
-//! it ([`Timelines`]), rotate its keys ([`Rekeying`]), give its service a bug ([`Bugs`]), or let its
-//! calls fail ([`FailedCalls`]). Others compare execution with and without worker threads on
-//! [random logs](crate::workers::logs).
+//! it ([`Timelines`]), rotate its keys ([`Rekeying`]), give its service a bug ([`Bugs`]), or let
+//! its calls fail ([`FailedCalls`]). Others compare a typed service with a model ([`Scripts`]), or
+//! execution with and without worker threads on [random logs](crate::workers::logs).
 
 mod bugs;
 mod catch_up;
@@ -20,6 +20,7 @@ mod rekeying;
 mod reminders;
 mod rows;
 mod scans;
+mod scripts;
 mod starts;
 mod timelines;
 mod typed;
@@ -34,6 +35,7 @@ pub use failed_calls::FailedCalls;
 pub use overload::{Bottleneck, Overload};
 pub use registers::{LongRegisters, check_of, registers};
 pub use rekeying::Rekeying;
+pub use scripts::Scripts;
 pub use starts::Starts;
 pub use timelines::Timelines;
 

@@ -17,6 +17,7 @@ use super::catch_up::CatchUp;
 use super::failed_calls::FailedCalls;
 use super::overload::Overload;
 use super::rekeying::Rekeying;
+use super::scripts::Scripts;
 use super::starts::Starts;
 use super::timelines::Timelines;
 use crate::overload::Experiment;
@@ -106,6 +107,7 @@ const FEATURES: &[Feature] = &[
     ("rekeying", |phases| phases.rekeying = None),
     ("bugs", |phases| phases.bugs = None),
     ("failed-calls", |phases| phases.failed_calls = None),
+    ("scripts", |phases| phases.scripts = None),
     ("catch-up", |phases| phases.catch_up = None),
     ("logs", |phases| phases.has_logs = false),
     ("overload", |phases| phases.overload = None),
@@ -131,6 +133,7 @@ struct Phases {
     rekeying: Option<Rekeying>,
     bugs: Option<Bugs>,
     failed_calls: Option<FailedCalls>,
+    scripts: Option<Scripts>,
     has_logs: bool,
 }
 
@@ -145,6 +148,7 @@ impl Phases {
             rekeying: Rekeying::draw(draw),
             bugs: Bugs::draw(draw),
             failed_calls: FailedCalls::draw(draw),
+            scripts: Scripts::draw(draw),
             has_logs: draw.chance("logs", LOGS_SHARE),
         };
 
@@ -192,6 +196,9 @@ impl FurtherPhases for OwnPhases {
         }
         if let Some(failed_calls) = phases.failed_calls {
             _ = write!(text, "\nfailures   {failed_calls}");
+        }
+        if let Some(scripts) = phases.scripts {
+            _ = write!(text, "\nscripts    {scripts}");
         }
         if phases.has_logs {
             _ = write!(
@@ -244,6 +251,12 @@ impl FurtherPhases for OwnPhases {
         if let Some(failed_calls) = phases.failed_calls {
             results.run(
                 |slot| failed_calls.run(options, recording, slot),
+                |scenario| scenario,
+            );
+        }
+        if let Some(scripts) = phases.scripts {
+            results.run(
+                |slot| scripts.run(options, recording, slot),
                 |scenario| scenario,
             );
         }
