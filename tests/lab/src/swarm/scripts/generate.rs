@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use super::messages::{KEYS, Pair, Step};
+use super::messages::{JAMMED, KEYS, Pair, Step};
 use super::model::BATCH_MAX;
 
 /// Alarms this far ahead are usually reached by a jump of the clocks.
@@ -64,12 +64,11 @@ impl Mix {
             45..80 => Step::Put(Pair { key, value }),
             80..95 => Step::Delete(key),
             95..100 => Step::Sum,
-            100..150 => {
-                steps.push(Step::SetTimer(
-                    key + u64::from(value == 0 && key + 1 < KEYS),
-                    delay,
-                ));
-                Step::SetTimer(key, delay)
+            100..135 => Step::SetTimer(key, delay),
+            // The first one's call asks about the second.
+            135..150 => {
+                let ids = [key, (key + 1) % KEYS];
+                return steps.extend(ids.map(|id| Step::SetTimer(id, delay)));
             }
             150..170 => Step::CancelTimer(key),
             170..195 => Step::AskTimer(key),
@@ -84,7 +83,12 @@ impl Mix {
             270..285 => Step::Draw,
             285..305 if self.touches => Step::Push(value),
             305..310 if self.touches => Step::Refill([0, KEYS, 129, 260][value as usize]),
-            310..325 if self.panics => Step::Jam(value > 0),
+            310..315 if self.panics => Step::Jam(false),
+            // The other alarm is in the same batch, and must ring all the same.
+            315..325 if self.panics => {
+                steps.extend([key, JAMMED].map(|key| Step::SetAlarm(key, delay)));
+                Step::Jam(true)
+            }
             325..360 if self.attempts && depth < NESTING_MAX => {
                 Step::Attempt(self.steps(depth + 1, rng))
             }

@@ -28,8 +28,8 @@ pub(super) struct Interpreter<const IS_MARKED: bool> {
     is_jammed: bool,
     rows: MigratingTable<String, u32, u64>,
     alarms: Alarms<u64>,
-    /// The first client, which gets all events.
-    client: Option<ClientId>,
+    /// The first client writes and gets all events, and the second reads.
+    clients: Vec<ClientId>,
     fired: Vec<Fired>,
 }
 
@@ -96,9 +96,8 @@ impl<const IS_MARKED: bool> Interpreter<IS_MARKED> {
                 }
                 Step::CancelAlarm(key) => Some(self.alarms.cancel(&key).into()),
                 Step::Send(key) => {
-                    let client = self.client.expect("a session precedes the first request");
                     let value = self.hash;
-                    context.send(client, &Pair { key, value });
+                    context.send(self.clients[0], &Pair { key, value });
                     None
                 }
                 Step::Draw => Some(draw(context)),
@@ -181,6 +180,9 @@ impl<const IS_MARKED: bool> Service for Interpreter<IS_MARKED> {
         let Request::Await { key, row, deadline } = request else {
             unreachable!("all other requests are writes")
         };
+        let reader = Some(self.clients[1]);
+        assert_eq!(context.client(), reader, "a read sees the wrong client");
+
         let found = self.rows.get(&row_key(key));
         let has_passed = context.has_passed(deadline);
         if found == row && !has_passed {
@@ -198,6 +200,7 @@ impl<const IS_MARKED: bool> Service for Interpreter<IS_MARKED> {
             Request::Await { key: 0 | 1, .. } => Some(Self {
                 rows: self.rows.read_view()?,
                 alarms: self.alarms.read_view()?,
+                clients: self.clients.clone(),
                 ..Self::default()
             }),
             _ => None,
@@ -223,7 +226,7 @@ impl<const IS_MARKED: bool> Service for Interpreter<IS_MARKED> {
 
     fn session_opened(&mut self, client: ClientId, _: &mut Context<'_, Pair>) {
         touch();
-        self.client.get_or_insert(client);
+        self.clients.push(client);
     }
 }
 
