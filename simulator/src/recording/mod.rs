@@ -293,11 +293,7 @@ fn evict_if_full<T>(records: &mut VecDeque<T>, max: usize) -> bool {
 
 fn hex_prefix(bytes: &[u8]) -> String {
     const BYTES_SHOWN: usize = 16;
-    let mut text: String = bytes
-        .iter()
-        .take(BYTES_SHOWN)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let mut text = hex::encode(&bytes[..bytes.len().min(BYTES_SHOWN)]);
     if bytes.len() > BYTES_SHOWN {
         text.push('…');
     }

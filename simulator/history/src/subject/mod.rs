@@ -280,10 +280,5 @@ fn format_hex(bytes: &[u8]) -> String {
         return "nothing".to_owned();
     }
 
-    let text: String = bytes
-        .iter()
-        .take(HEX_BYTES_MAX)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    shorten(&text)
+    shorten(&hex::encode(&bytes[..bytes.len().min(HEX_BYTES_MAX)]))
 }

@@ -506,13 +506,7 @@ fn find_difference(
         .zip(found.iter())
         .take_while(|(one, other)| one == other)
         .count();
-    let hex_excerpt = |bytes: &Bytes| {
-        bytes[offset..]
-            .iter()
-            .take(8)
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
-    };
+    let hex_excerpt = |bytes: &Bytes| hex::encode(&bytes[offset..bytes.len().min(offset + 8)]);
     Some(Difference {
         path: format!("byte {offset}"),
         found: [hex_excerpt(known), hex_excerpt(found)],
