@@ -672,7 +672,8 @@ impl Consensus {
         let (commit, commit_term) = self.raft.raft_log.commit_info();
         let vote = Vote {
             pre: is_pre_vote,
-            transfer,
+            // A pre-vote means that the election which the leader asked for has failed.
+            transfer: transfer && !is_pre_vote,
             last,
             last_term,
             commit,

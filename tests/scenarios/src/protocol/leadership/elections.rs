@@ -5,9 +5,11 @@
 use std::time::Duration;
 
 use hovercraft_core::MemberId;
+use hovercraft_core::consensus::Role;
+use hovercraft_core::message::Message;
 use lab::scenario::Scenario;
-use simulator::Party;
 use simulator::registers::Request::{Add, Get};
+use simulator::{Flight, Party};
 
 use crate::common::{MS, SECOND, US};
 
@@ -219,4 +221,38 @@ fn a_dead_leader_is_replaced_after_silence_alone() {
     s.client(0).begin(Add(1, 1));
     // A tick is 1 ms here.
     s.client(0).end_within(16 * MS, 1);
+}
+
+/// A leader hands over, but its successor's vote requests are lost. The successor starts over with
+/// a pre-vote, which must not claim the old transfer, or nodes that hear a leader would grant it.
+#[test]
+fn a_failed_transfer_does_not_let_later_pre_votes_override_a_leader() {
+    let mut s = Scenario::cluster(3).registers();
+    let [_, successor, _] = s.cast();
+    s.add(1, 1);
+    s.run_for(10 * MS);
+
+    let is_pre_vote = |transfer| {
+        move |flight: &Flight<'_>| {
+            let Some(Message::Vote(vote)) = flight.message() else {
+                return false;
+            };
+            vote.pre && vote.transfer == transfer
+        }
+    };
+    let plain = s.watch("vote").from(successor).which(is_pre_vote(false));
+    let overriding = s.watch("vote").from(successor).which(is_pre_vote(true));
+    s.lose("vote").from(successor);
+    s.cluster_mut().request_transfer(Some(successor)).unwrap();
+    s.until("the successor campaigns", |world| {
+        let node = world.node(successor).unwrap();
+        node.consensus().role() == Role::Candidate
+    });
+    // It must not learn of the next leader.
+    s.lose("heartbeat").to(successor);
+    s.lose("append").to(successor);
+    s.run_for(SECOND);
+
+    assert!(plain.hits() > 2, "the pre-vote is not retransmitted");
+    assert_eq!(overriding.hits(), 0);
 }
