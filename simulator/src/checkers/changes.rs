@@ -5,8 +5,6 @@
 //! and an entry from its own term. Any majority from before a step then overlaps any majority from
 //! after it, so two leaders can never make decisions independently.
 
-use std::collections::BTreeSet;
-
 use hovercraft_core::membership::{MemberRole, UNCLAIMED};
 use hovercraft_core::{Incarnation, LogIndex, MemberId, Membership, NodeId, Term};
 
@@ -141,21 +139,34 @@ fn keeps_identities(before: &Membership, after: &Membership) -> bool {
         .all(|(id, boot_id)| after.boot_ids.get(id) == Some(boot_id))
 }
 
-/// Returns whether `after` may follow `before`. The voters may change only through a joint
-/// membership.
+/// Returns whether `after` may follow `before`. A node joins as a learner, and the voters change
+/// only through a joint membership, which the next step completes.
 fn is_valid_step(before: &Membership, after: &Membership) -> bool {
-    let old_voters: BTreeSet<MemberId> = before.incoming().collect();
-    let new_voters: BTreeSet<MemberId> = after.incoming().collect();
-    let is_safe = if after.is_joint() {
-        !before.is_joint() && after.outgoing().collect::<BTreeSet<_>>() == old_voters
-    } else {
-        new_voters == old_voters
+    use MemberRole::{Joining, Learner, Leaving, Voter};
+
+    let has_role = |membership: &Membership, role| {
+        membership
+            .members
+            .values()
+            .any(|member| member.role == role)
+    };
+    let was_joint = has_role(before, Joining) || has_role(before, Leaving);
+    let is_valid_change = |id| {
+        let [old, new] = [before, after].map(|it| it.members.get(id).map(|member| member.role));
+        match (old, new) {
+            (Some(Joining), _) => new == Some(Voter),
+            (Some(Leaving), _) => new.is_none(),
+            (None, Some(Learner { .. }))
+            | (Some(Learner { .. }), None)
+            | (Some(Learner { promote: true }), Some(Joining))
+            | (Some(Voter), Some(Leaving)) => !was_joint,
+            _ => old == new,
+        }
     };
 
-    // A removed member may return only as a new incarnation.
-    let has_readmission = after.members.keys().any(|id| before.was_removed(*id));
-    is_safe
-        && !has_readmission
+    let mut members = before.members.keys().chain(after.members.keys());
+    members.all(is_valid_change)
+        && (has_role(after, Voter) || has_role(after, Joining))
         && keeps_identities(before, after)
         && after.epoch == before.epoch + 1
 }

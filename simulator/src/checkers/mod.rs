@@ -17,7 +17,8 @@
 //!   [`archived`], [`identities`], [`clusters`].
 //! - **Network roles:** [`aggregated`], [`admission`], [`routing`], [`sealed`], [`exchanges`].
 //! - **Limits:** [`replier_queue`], [`window`], [`memory`].
-//! - **Single processes:** [`process`], [`self_check`].
+//! - **Single processes:** [`process`], including the rules for leadership and for replacing
+//!   members in [`process::roles`], and [`self_check`].
 //!
 //! Majorities are counted in the memberships of the checked node's log, including both halves of a
 //! joint membership. Each incarnation of a node counts as a different member.
@@ -917,7 +918,7 @@ impl Checkers {
         if let Some(index) = node.diverged_at() {
             // Without a quorum of intact states, followers adopt the leader's by themselves.
             let is_intact = |member: MemberId| !self.same_state.is_damaged(member.node());
-            if !node.consensus().membership().is_quorum(is_intact) {
+            if !changes::is_quorum(node.consensus().membership(), is_intact) {
                 self.on_adopt_leader_state(id);
             }
             // If it can't roll the call back and has no earlier state, it fetches the leader's.

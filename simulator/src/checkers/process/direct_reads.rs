@@ -11,6 +11,7 @@ use hovercraft_core::{LogIndex, MemberId, Node, NodeConfig, NodeId, Term};
 use r2p2::Instant;
 
 use super::rule::require;
+use crate::checkers::changes::is_quorum;
 use crate::checkers::recent::Recent;
 use crate::checkers::violation::Result;
 
@@ -93,7 +94,7 @@ impl Leadership {
     fn has_quorum(&self, node: &Node, requester: MemberId, round: u64) -> bool {
         let has_confirmed =
             |id| id == node.me() || id == requester || self.confirmations.get(&id) >= Some(&round);
-        node.membership().is_quorum(has_confirmed)
+        is_quorum(node.membership(), has_confirmed)
     }
 
     /// Returns whether the leader may execute its own `read` after entry `dispatched`.
@@ -268,7 +269,7 @@ impl DirectReads {
             self.leadership.open_rounds.pop_front();
         }
 
-        if node.membership().is_quorum(|id| id == node.me()) {
+        if is_quorum(node.membership(), |id| id == node.me()) {
             self.leadership.confirmed_at = Some(now);
         }
     }

@@ -12,6 +12,7 @@ use hovercraft_core::{Format, LogIndex, MemberId, Node, NodeConfig, Skip};
 use r2p2::Instant;
 
 use super::rule::require;
+use crate::checkers::changes::is_quorum;
 use crate::checkers::violation::Result;
 
 /// Checks a leader's proposals against its followers' acknowledgements.
@@ -121,7 +122,7 @@ impl Proposals {
             EntryKind::Membership => {
                 let rule = "a quorum of a new membership's voters must be reachable \
         (docs/internals/protocol/membership.md#membership)";
-                require(members.is_quorum(is_reachable), node, rule, describe)
+                require(is_quorum(members, is_reachable), node, rule, describe)
             }
             EntryKind::Settings => {
                 self.check_upgrade(now, node, index)?;
@@ -141,7 +142,7 @@ impl Proposals {
                 let rule = "a leader without a quorum must not order requests \
                         (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
                 require(
-                    is_new_leader || members.is_quorum(is_reachable),
+                    is_new_leader || is_quorum(members, is_reachable),
                     node,
                     rule,
                     describe,
@@ -215,7 +216,7 @@ impl Proposals {
         };
         // Only an operator can lift a hold or override silent members.
         let is_permitted = if self.is_commanded {
-            members.is_quorum(has_new_build)
+            is_quorum(members, has_new_build)
         } else {
             !before.is_upgrade_held
                 && members.awaited.is_empty()

@@ -16,6 +16,7 @@ use hovercraft_core::{LogIndex, MemberId, Membership, Node, NodeConfig, Term};
 use r2p2::Instant;
 
 use super::rule::require;
+use crate::checkers::changes::is_quorum;
 use crate::checkers::violation::Result;
 
 const FIRST_VOTE_RULE: &str = "a restarted node must wait for all PeerHelloAcks or an election \
@@ -126,7 +127,7 @@ impl Restart {
 
     /// Checks that a new leader didn't count votes too soon after restarting.
     pub fn check_elected(&self, node: &Node) -> Result {
-        let is_alone = node.membership().is_quorum(|id| id == node.me());
+        let is_alone = is_quorum(node.membership(), |id| id == node.me());
         require(self.may_vote || is_alone, node, FIRST_VOTE_RULE, || {
             "counted votes".to_owned()
         })
