@@ -12,6 +12,7 @@ pub mod divergence;
 pub mod leader_time;
 pub mod proposals;
 pub mod restart;
+pub mod roles;
 mod rule;
 pub mod statements;
 pub mod witness;

@@ -232,7 +232,9 @@ impl<'a> NodeMut<'a> {
                 to: self.id,
                 about: member.node().0,
             });
-            self.with_node(|node, now| node.handle_peer_exit(now, member, boot_id));
+            let verdict = self.nodes[self.id].handle_peer_exit(self.cx.now(), member, boot_id);
+            self.cx.record_verdict(verdict);
+            self.drive();
         }
     }
 
@@ -452,10 +454,9 @@ impl<'a> NodeMut<'a> {
         }
 
         host.deliver_deferred_report(self.cx.now());
-        self.with_node(|node, now| {
-            node.handle_timeout(now);
-            node.probe_paths(now);
-        });
+        let verdict = host.handle_timeout(self.cx.now());
+        self.cx.record_verdict(verdict);
+        self.drive();
     }
 
     pub(crate) fn wake_startup(&mut self) {

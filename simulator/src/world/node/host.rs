@@ -25,9 +25,12 @@ use super::fatal_writes::{FatalWrites, Watchdog};
 use super::process::{DrainEnd, DrainedOutputs, Process, Shadows};
 use super::starter::{Launch, StartupProcess};
 use super::startup_files::StartupFiles;
-use crate::addresses::{addresses, after_moves, first_incarnation, first_membership, octets};
+use crate::addresses::{
+    PEER_PORT, addresses, after_moves, first_incarnation, first_membership, octets,
+};
 use crate::checkers::local_reads::LocalReads;
 use crate::checkers::process::ProcessCheckers;
+use crate::checkers::process::roles::{BeforeDatagram, RoleCheckers};
 use crate::checkers::restored::Restored;
 use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
@@ -65,6 +68,9 @@ pub(super) struct StartConditions {
 pub struct Host {
     id: u16,
     process: Option<Process>,
+    /// Those of the latest process. They need its timeouts and the exits of its peers, which only
+    /// the host sees.
+    role_checkers: Option<RoleCheckers>,
     startup_process: Option<StartupProcess>,
     startup_attempts: u64,
     /// Processes started so far, which is also the current one's number.
@@ -142,6 +148,7 @@ impl Host {
         Self {
             id,
             process: None,
+            role_checkers: None,
             startup_process: None,
             startup_attempts: 0,
             process_count: 0,
@@ -593,6 +600,8 @@ impl Host {
             world.clocks,
             &mut stream(world.seed, "clock", stream_number),
         );
+        self.role_checkers = (world.checks && world.node.mode != Mode::Unreplicated)
+            .then(|| RoleCheckers::new(clock.local(now), &node_config));
         let node = self
             .volume
             .with_wal(|_, wal| {
@@ -755,7 +764,56 @@ impl Host {
         }
         let local = self.timer.local(now);
         let local_arrival = local - now.since(arrived);
-        process.receive(local, local_arrival, datagram)
+        let before = BeforeDatagram::of(process.node());
+        process.receive(local, local_arrival, datagram)?;
+
+        let Some(checkers) = &mut self.role_checkers else {
+            return Ok(());
+        };
+        if datagram.destination.port() != PEER_PORT {
+            checkers.on_client_datagram();
+            return Ok(());
+        }
+        checkers.check_datagram(
+            local,
+            process.node(),
+            before,
+            datagram.source,
+            &datagram.packet,
+        )
+    }
+
+    /// Lets the running process handle its expired timers.
+    pub(super) fn handle_timeout(&mut self, now: Instant) -> checkers::Result {
+        let Some(process) = &mut self.process else {
+            return Ok(());
+        };
+        let now = self.timer.local(now);
+        let node = process.node_mut();
+        let was_transferring = node.consensus().is_transferring();
+        node.handle_timeout(now);
+        node.probe_paths(now);
+
+        let checkers = self.role_checkers.as_mut();
+        checkers.map_or(Ok(()), |it| it.check_timeout(now, node, was_transferring))
+    }
+
+    /// Tells the running process that the process `boot_id` of `member` has exited.
+    pub(super) fn handle_peer_exit(
+        &mut self,
+        now: Instant,
+        member: MemberId,
+        boot_id: u64,
+    ) -> checkers::Result {
+        let Some(process) = &mut self.process else {
+            return Ok(());
+        };
+        let now = self.timer.local(now);
+        let node = process.node_mut();
+        node.handle_peer_exit(now, member, boot_id);
+
+        let checkers = self.role_checkers.as_mut();
+        checkers.map_or(Ok(()), |it| it.check_exit(now, node, member, boot_id))
     }
 
     /// Completes a sync or snapshot store job, and schedules the next one. Returns `false` if the
@@ -922,6 +980,9 @@ impl Host {
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
         loop {
             let output = process.poll_output(now, self.volume.stored(), drained);
+            if let Some(checkers) = &mut self.role_checkers {
+                drained.record_verdict(checkers.check_output(now, process.node(), &output));
+            }
             if !matches!(output, Output::Timeout(..))
                 && let Some(outputs_left) = &mut self.crash_after
             {
@@ -966,6 +1027,13 @@ impl Host {
                     if process.node_mut().serve_admin(now, &request).is_some() {
                         let status = process.node().status(now).encode_to_vec();
                         process.node_mut().answer_admin(&request, &status);
+                    }
+                    if let Some(checkers) = &mut self.role_checkers {
+                        drained.record_verdict(checkers.check_command(
+                            now,
+                            process.node(),
+                            &request,
+                        ));
                     }
                 }
                 Output::LocalReadFailed { .. } => {}
