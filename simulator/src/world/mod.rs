@@ -73,6 +73,7 @@ pub use record::observer::{Faults, MissedBound, Observer};
 pub use record::tally::{CounterTotals, Tally};
 pub use role::aggregator::AggregatorMut;
 pub use role::gateway::GatewayMut;
+pub(crate) use storage::command_fault::CommandFault;
 pub use storage::disk::DiskConfig;
 pub use storage::drive::{DamageLimit, DataCopy, Restoration, StorageConfig, StoreDamage};
 pub(crate) use storage::small_disk::SMALL_DISK;

@@ -34,18 +34,25 @@ pub const STATES: &[(&str, &str)] = &[
         "archiver_crashes",
     ),
     ("replays of archives checked", "archive_replays"),
+    ("replays ended by a fault", "archive_replays_failed"),
     (
         "replays that passed an archived hash",
         "archive_hashes_matched",
     ),
     ("clusters restored from a backup", "clusters_restored"),
-    ("restores that crashed", "restores_crashed"),
+    ("restores ended by a fault", "restores_crashed"),
+    ("restores that imported tables", "restores_with_tables"),
     ("nodes that continued alone", "recoveries"),
     (
         "nodes of a replaced cluster that returned",
         "nodes_left_behind",
     ),
     ("steps of a replacement of keys", "key_steps"),
+    ("switches from format 1 to 2", "format_switches"),
+    (
+        "of those, during the faults",
+        "format_switches_under_faults",
+    ),
     (
         "processes that died before they had an identity",
         "launches_crashed",
@@ -187,6 +194,14 @@ pub const STATES: &[(&str, &str)] = &[
     (
         "ambushes: a node migrates its state",
         "ambushes_at_migration",
+    ),
+    (
+        "ambushes: a node logs a new format",
+        "ambushes_at_logged_format",
+    ),
+    (
+        "ambushes: a node switches its format",
+        "ambushes_at_executed_format",
     ),
     (
         "ambushes: a node logs a new membership",

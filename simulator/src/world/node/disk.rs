@@ -2,6 +2,7 @@ use hovercraft_admin::start::Write;
 use hovercraft_core::Membership;
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::Identity;
+use hovercraft_core::table::peek_tables;
 use hovercraft_simulated_disk::Loss;
 
 use super::hosts::Nodes;
@@ -134,19 +135,23 @@ impl<'a> DiskMut<'a> {
         self.cx.config.left_behind.remove(&self.id);
     }
 
-    /// Runs `cluster restore` on an idle host, for a new cluster of `voters`. With `may_crash`, the
-    /// command dies after a random number of file changes.
-    pub fn restore(&mut self, voters: &[u16], backup: Opened, may_crash: bool) -> Restoration {
+    /// Runs `cluster restore` on an idle host, for a new cluster of `voters`. With `may_fail`, a
+    /// crash, a disk error or damage in the backup strikes at a random point.
+    pub fn restore(&mut self, voters: &[u16], mut backup: Opened, may_fail: bool) -> Restoration {
+        let has_tables = peek_tables(&mut backup).is_ok_and(|has_tables| has_tables);
         let host = &mut self.nodes[self.id];
         let membership = Membership::from_voters(
             voters
                 .iter()
                 .map(|id| (first_incarnation(*id), addresses(*id))),
         );
-        let restoration = host.volume_mut().restore(backup, &membership, may_crash);
+        let restoration = host.volume_mut().restore(backup, &membership, may_fail);
 
         match restoration.clone() {
             Restoration::Complete(identity) => {
+                if has_tables {
+                    self.cx.tally.count("restores_with_tables");
+                }
                 self.cx
                     .record(EventKind::Start(self.id, "is restored from a backup"));
                 self.cx.checkers[0].set_initial_membership(&identity.membership);

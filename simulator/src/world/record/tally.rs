@@ -13,23 +13,27 @@ use crate::twin::Twin;
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;
 
-const OPERATOR_COUNTERS: [&str; 7] = [
+const OPERATOR_COUNTERS: [&str; 10] = [
     "operator_commands",
     "nodes_stopped_by_recipes",
     "backups_checked",
     "clusters_restored",
     "restores_crashed",
+    "restores_with_tables",
     "nodes_left_behind",
     "key_steps",
+    "format_switches",
+    "format_switches_under_faults",
 ];
 
-const ARCHIVE_COUNTERS: [&str; 7] = [
+const ARCHIVE_COUNTERS: [&str; 8] = [
     "archive_bases",
     "archive_prunings",
     "archive_stripped_reads",
     "archive_gaps",
     "archiver_crashes",
     "archive_replays",
+    "archive_replays_failed",
     "archive_hashes_matched",
 ];
 

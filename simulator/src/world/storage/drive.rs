@@ -24,6 +24,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
+use super::command_fault::CommandFault;
 use super::damage::damage_received;
 use super::data_dir::{self, DATA_DIR, TRAILER_LEN, scrub};
 use super::small_disk::{SMALL_DISK, SmallDisk, Squeeze};
@@ -37,7 +38,7 @@ use crate::streams::stream;
 const START_CHANGES_MAX: u32 = 24;
 /// Exclusive bound on the file changes in a group commit that opens a new WAL segment.
 const GROUP_CHANGES_MAX: u32 = 12;
-/// Injected crashes of a restore come before this many file changes.
+/// Injected faults of a restore come before this many file changes.
 const RESTORE_CHANGES_MAX: u32 = 30;
 /// Audit budget in bytes per sync. An audit reads every file, so large drives are audited less
 /// often.
@@ -105,7 +106,7 @@ pub(super) struct OpenFiles {
 pub enum Restoration {
     /// A node would start from the directory with this identity.
     Complete(Identity),
-    /// The command crashed, leaving no data that a node would use.
+    /// A fault ended the command, and the operator must start over.
     Incomplete,
     /// The directory already had data.
     Refused,
@@ -685,20 +686,21 @@ impl Drive {
         }
     }
 
-    /// Restores a backup, ends the process and classifies what it left on disk. With `may_crash`,
+    /// Restores a backup, ends the process and classifies what it left on disk. With `may_fail`,
     /// the command dies after a random number of changes.
     pub(super) fn restore(
         &mut self,
-        backup: Opened,
+        mut backup: Opened,
         membership: &Membership,
-        may_crash: bool,
+        may_fail: bool,
     ) -> Restoration {
         let path = Path::new(DATA_DIR);
         let (group, node) = self.owner;
         let SnapshotInfo { index, term, .. } = backup.info;
         let config = StoreConfig::new(self.disk.files(), self.safety(), self.rng.random());
-        if may_crash {
-            self.crash_within(RESTORE_CHANGES_MAX);
+        let fault = may_fail.then(|| CommandFault::random(&mut self.rng, RESTORE_CHANGES_MAX));
+        if let Some(fault) = fault {
+            fault.arm(&self.disk, &mut backup);
         }
 
         let tables =
@@ -707,6 +709,9 @@ impl Drive {
         let result = restore(path, self.owner, membership, backup, (&config, &tables));
 
         let has_crashed = self.disk.has_crashed();
+        let has_struck = fault.is_some() && !self.disk.has_trap();
+        let is_damaged = matches!(fault, Some(CommandFault::DamagedBackup(_)));
+        self.disk.set_trap(None);
         // A restore promises that its store is safe only once it has reported success.
         if has_crashed {
             self.lose_power()
@@ -717,7 +722,12 @@ impl Drive {
         let inspected = DiskStorage::inspect(&self.disk.files(), path, group, node);
         match (result, inspected) {
             (Err(RestoreError::HasData), _) => Restoration::Refused,
-            (Err(error), _) if !has_crashed => Restoration::Broken(format!("it fails: {error:?}")),
+            (Err(error), _) if !has_struck => Restoration::Broken(format!("it fails: {error:?}")),
+            (Ok(_), _) | (_, Ok(Some(_))) if is_damaged => {
+                Restoration::Broken("it accepts a damaged backup".to_owned())
+            }
+            // The operator sees the error, and empties the directory.
+            (Err(_), _) if !has_crashed => Restoration::Incomplete,
             (_, Ok(Some((identity, Stored { hard_state, .. }, _)))) => {
                 self.acknowledged = ExpectedStore::default();
                 let batch = Persist {

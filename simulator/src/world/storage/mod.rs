@@ -1,6 +1,7 @@
 //! Node storage. A [`Volume`](volume::Volume) combines a drive holding the real files with the
 //! threads that write the WAL and snapshots.
 
+pub(super) mod command_fault;
 mod damage;
 mod data_dir;
 pub(super) mod disk;

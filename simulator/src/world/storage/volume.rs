@@ -430,12 +430,12 @@ impl Volume {
         &mut self,
         backup: Opened,
         first: &Membership,
-        may_crash: bool,
+        may_fail: bool,
     ) -> Restoration {
         self.drive
             .as_mut()
             .expect("only durable nodes have data")
-            .restore(backup, first, may_crash)
+            .restore(backup, first, may_fail)
     }
 
     pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {

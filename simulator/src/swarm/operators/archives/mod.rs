@@ -10,6 +10,7 @@
 
 mod leaders;
 mod process;
+mod replay_command;
 mod replays;
 mod retention;
 

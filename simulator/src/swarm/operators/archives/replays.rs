@@ -1,27 +1,21 @@
-//! Runs `cluster replay` on an archive and checks the resulting backup.
+//! Replays an archive to chosen entries and times, and checks the resulting backups.
 
-use std::mem::{replace, take};
-use std::path::Path;
+use std::mem::replace;
 
-use hovercraft_archive::{
-    Archive, ArchiveError, Executed, History, Observer, Range, Replay, Staging, TableFiles, Target,
-    Unsigned,
-};
+use hovercraft_archive::{ArchiveError, History, Range, Target};
+use hovercraft_core::UnixTime;
 use hovercraft_core::file_system::Files;
-use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::Opened;
-use hovercraft_core::{LogIndex, NodeId, UnixTime};
 use hovercraft_simulated_disk::SimulatedDisk;
-use hovercraft_storage::backups::Backup;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::{DIRECTORY, report_failure};
+use super::replay_command::{Command, Replayed, load};
+use super::report_failure;
 use crate::World;
-use crate::engine::{ReadFault, table_files};
-use crate::world::Program;
+use crate::streams::stream;
 
 const RANGES_MAX: usize = 4;
 
@@ -92,26 +86,30 @@ pub(super) fn replay(
     program: usize,
     rng: &mut SmallRng,
 ) -> Result<Opened, ArchiveError> {
+    let seed = rng.random();
+    let mut command = Command {
+        files,
+        history,
+        target,
+        program,
+        has_table_files: rng.random(),
+        out: SimulatedDisk::new(seed),
+        rng: stream(seed, "replay faults", 0),
+    };
+    let Replayed {
+        backup,
+        later,
+        is_verified,
+        reads,
+    } = command.run(world)?;
+
+    let scratch = command.out.files();
     let program = &world.programs()[program];
-    let scratch = SimulatedDisk::new(rng.random()).files();
-    let on_disk = || table_files(&scratch, Path::new("/"), &ReadFault::default());
-    let tables: Option<&TableFiles<'_>> = if rng.random() { Some(&on_disk) } else { None };
-
-    let mut replay = load(program, files, history.base_for(target)?, tables)?;
-    let mut reads = Reads::default();
-    replay.run(history, target, &Unsigned, &mut reads)?;
-    let mut staging = Staging::open(&scratch, Path::new("/out"))?;
-    let later = Archive::list(files, Path::new(DIRECTORY))?
-        .revocations_since(history.cluster(), replay.index(), &Unsigned)
-        .revoked;
-    let settings = replay.settings_with(&later).expect("few keys are revoked");
-    let info = replay.save(staging.store(), settings)?;
-    let backup = staging.publish(&info, world.true_time_of_day(), &Unsigned)?;
-
+    let info = backup.info;
     let opened = backup.read(&scratch)?;
     let mut meta = SnapshotMeta::parse(&opened.meta)
         .ok_or_else(|| ArchiveError::Format(backup.path.clone()))?;
-    let mut applier = load(program, &scratch, &backup, None)?.into_applier();
+    let mut applier = load(program, &backup.path, backup.read(&scratch)?, None)?.into_applier();
 
     // The metadata adds the later revocations, but the state has only those up to the target.
     let exact = applier.settings().revoked.clone();
@@ -150,7 +148,7 @@ pub(super) fn replay(
     }
 
     world.tally_mut().count("archive_replays");
-    if replay.verified().is_some() {
+    if is_verified {
         world.tally_mut().count("archive_hashes_matched");
     }
     if let Some(index) = reads.first_unstripped {
@@ -160,33 +158,6 @@ pub(super) fn replay(
         world.tally_mut().count("archive_stripped_reads");
     }
     Ok(opened)
-}
-
-/// Watches the entries that have only reads.
-#[derive(Default)]
-struct Reads {
-    has_stripped: bool,
-    first_unstripped: Option<LogIndex>,
-    entry_has_write: bool,
-    entry_has_bytes: bool,
-}
-
-impl Observer for Reads {
-    fn executed(&mut self, Executed { operation, .. }: &Executed<'_>) {
-        let entry = &operation.entry;
-        self.entry_has_write |= entry.kind != EntryKind::Request || !entry.read_only;
-        self.entry_has_bytes |= !operation.body.is_empty();
-        if operation.part.is_last {
-            match (
-                take(&mut self.entry_has_write),
-                take(&mut self.entry_has_bytes),
-            ) {
-                (true, _) => {}
-                (false, true) => _ = self.first_unstripped.get_or_insert(operation.index),
-                (false, false) => self.has_stripped = true,
-            }
-        }
-    }
 }
 
 /// Picks the time of an entry in `range`, or 1 ns earlier. Excludes the last entry's time, which
@@ -248,20 +219,4 @@ fn report_if_unexplained(
             format!("a replay to {target:?} within {range:?} failed: {error}"),
         );
     }
-}
-
-fn load(
-    program: &Program,
-    files: &Files,
-    backup: &Backup,
-    tables: Option<&TableFiles<'_>>,
-) -> Result<Replay, ArchiveError> {
-    let versions = program.versions().as_ref().clone();
-    Replay::load(
-        program.offline_applier(NodeId(1)),
-        versions,
-        &backup.path,
-        backup.read(files)?,
-        tables,
-    )
 }
