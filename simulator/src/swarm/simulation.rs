@@ -50,6 +50,15 @@ impl Simulation {
         }
     }
 
+    /// Lets some upgrades change only the format, and not the service.
+    ///
+    /// The new build must then also work in format 1, which most services never have to.
+    #[must_use]
+    pub fn with_format_upgrades(mut self) -> Self {
+        Arc::make_mut(&mut self.plan).has_format_upgrades = true;
+        self
+    }
+
     /// Returns whether a run that misses a bound has that as its verdict.
     pub fn judges_bounds(&self) -> bool {
         self.judges_bounds

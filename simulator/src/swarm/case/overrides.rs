@@ -54,6 +54,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("downgrades", |o| o.upgrade.downgrades = false),
     feature("holds", |o| o.upgrade.holds = false),
     feature("upgrade-at-once", |o| o.upgrade.at_once = false),
+    feature("format-only", |o| o.upgrade.only_format = false),
     feature("cluster-ids", |o| o.cluster.cluster_ids = false),
     feature("neighbour", |o| o.cluster.neighbour = false),
     feature("slow-services", |o| o.service.slowdowns = false),

@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::moments::{CriticalMoment, MOMENTS};
+use super::moments::{CriticalMoment, MOMENTS, SWITCH_MOMENTS};
 use crate::World;
 use crate::event::EventKind;
 use crate::swarm::options::{FAULTS_PER_KIND_MAX, Fault, FaultId, FaultKind, Options};
@@ -22,6 +22,10 @@ use crate::swarm::options::{FAULTS_PER_KIND_MAX, Fault, FaultId, FaultKind, Opti
 /// How long an ambush waits for the moment that it has prepared. This is enough for an election
 /// timeout, a compaction and a transfer.
 const PATIENCE_TICKS: u32 = 120;
+
+/// How long an ambush waits for a new format after the scheduled faults, while the operator
+/// upgrades the remaining nodes.
+const SWITCH_PATIENCE_TICKS: u32 = 300;
 
 /// How long an ambush waits to strike the same node again.
 const FOLLOW_UP_TICKS: u32 = 30;
@@ -85,6 +89,7 @@ pub(super) struct Ambushes {
     recovery: Option<Recovery>,
     /// When the last strike ends.
     strikes_end: Instant,
+    has_awaited_switch: bool,
 }
 
 /// The wait for a healthy cluster that precedes each lead-up.
@@ -104,7 +109,8 @@ struct Ambush {
     planned_lead_up: &'static [FaultKind],
     active_lead_up: Vec<FaultId>,
     watches: Vec<Watch>,
-    /// Set by a lead-up or a strike. Until then, the ambush waits as long as the fault phase lasts.
+    /// Set by a lead-up, a strike or a pending switch. Without it, the ambush waits as long as the
+    /// fault phase lasts.
     deadline: Option<Instant>,
     fault_count: u32,
 }
@@ -120,16 +126,29 @@ struct Watch {
 impl Ambushes {
     /// Registers the counters, so that a report also lists the moments that were never hit.
     pub(super) fn new(world: &mut World) -> Self {
-        for moment in MOMENTS {
+        for moment in MOMENTS.iter().chain(SWITCH_MOMENTS) {
             world.tally_mut().register(moment.counter());
         }
         Self::default()
     }
 
     /// Plans the ambush `fault`, unless the run has no moment to wait for.
-    pub(super) fn add(&mut self, options: &Options, world: &World, fault: Fault) {
+    ///
+    /// If the cluster has yet to switch formats, `switch_after` is the end of the scheduled faults.
+    pub(super) fn add(
+        &mut self,
+        options: &Options,
+        world: &World,
+        fault: Fault,
+        switch_after: Option<Instant>,
+    ) {
         let mut rng = SmallRng::seed_from_u64(fault.seed);
-        let moments = possible_moments(options);
+        let switch_after = switch_after.filter(|_| !self.has_awaited_switch);
+        self.has_awaited_switch |= switch_after.is_some();
+        let moments = match switch_after {
+            Some(_) => SWITCH_MOMENTS.iter().collect(),
+            None => possible_moments(options),
+        };
         let Ok(&moment) = moments.choose_weighted(&mut rng, |moment| moment.weight()) else {
             return;
         };
@@ -140,7 +159,7 @@ impl Ambushes {
             moment,
             active_lead_up: Vec::new(),
             watches: Vec::new(),
-            deadline: None,
+            deadline: switch_after.map(|end| end + options.cluster.tick * SWITCH_PATIENCE_TICKS),
             fault_count: 0,
         };
         // A second fault in the lead-up changes what the moment is like, so it's worth waiting for.

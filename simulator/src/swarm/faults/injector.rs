@@ -168,6 +168,10 @@ impl Injector {
     pub(crate) fn spring_ambushes(&mut self, options: &Options, world: &mut World) -> bool {
         if world.now() >= self.end && world.now() < self.end() && self.ambushes.allow_lead_ups() {
             self.end_scheduled_faults(options, world);
+            if let Some(rollout) = self.rollout.as_mut().filter(|it| it.will_switch()) {
+                rollout.hurry(world);
+                self.wants_top_up = true;
+            }
         }
 
         let orders = self.ambushes.poll(options, world);
@@ -332,7 +336,11 @@ impl Injector {
             None => pick_victim(world, rng),
         };
         match fault.id.kind {
-            FaultKind::Ambush => self.ambushes.add(options, world, fault),
+            FaultKind::Ambush => {
+                let will_switch = self.rollout.as_ref().is_some_and(Rollout::will_switch);
+                let switch_after = will_switch.then_some(self.end);
+                self.ambushes.add(options, world, fault, switch_after);
+            }
             FaultKind::Cut => {
                 let (inward, outward) =
                     [(true, true), (true, false), (false, true)][rng.random_range(0..3)];

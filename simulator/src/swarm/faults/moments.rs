@@ -4,6 +4,7 @@
 //! for them.
 
 use hovercraft_core::membership::MemberRole;
+use hovercraft_core::{Format, Settings};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
@@ -281,6 +282,36 @@ pub(super) const MOMENTS: &[CriticalMoment] = &[
         favorites: &[RecordRot, RecordRot, FileCrash, Echo, Election],
     },
 ];
+
+/// The moments of a switch to the newest format. They come only once in a run, so the first ambush
+/// of a run that is heading for a switch always waits for one of them.
+pub(super) const SWITCH_MOMENTS: &[CriticalMoment] = &[
+    CriticalMoment {
+        description: "logs a new format",
+        counter: "ambushes_at_logged_format",
+        weight: 1,
+        gauge: |host| Some(has_newest_format(host.node()?.consensus().settings()).into()),
+        odds: 0.7,
+        is_possible: Options::upgrades,
+        lead_ups: &[],
+        favorites: &[Election, Election, Lag, Cut, ServiceHang, Reboot],
+    },
+    CriticalMoment {
+        description: "switches its state to a new format",
+        counter: "ambushes_at_executed_format",
+        weight: 1,
+        gauge: |host| Some(has_newest_format(host.applier()?.settings()).into()),
+        odds: 0.7,
+        is_possible: Options::upgrades,
+        lead_ups: &[],
+        favorites: &[FileCrash, Reboot, Snapshot, SnapshotHang, Lag, Election],
+    },
+];
+
+/// Until a node has its cluster's settings, it has those of its own build, with version 0.
+fn has_newest_format(settings: &Settings) -> bool {
+    settings.service_version() > 0 && settings.service.format() == Format::NEWEST
+}
 
 fn is_at(host: &Host, steps: &[StorageStep]) -> Option<u64> {
     let step = host.volume().current_step();

@@ -23,6 +23,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use super::recipes::{CommandResult, Recipe, RecipeAction, Restart};
+use super::rollout::Level;
 use crate::World;
 use crate::checkers::Violation;
 use crate::flight::internal_packets;
@@ -861,13 +862,11 @@ fn can_clients_reach(world: &World, members: &Membership, is_alive: impl Fn(u16)
     })
 }
 
-/// Returns whether a host runs the old binary although some log has the new version, so that its
-/// process is about to exit.
+/// Returns whether a host runs the old binary although some log has the new version or format, so
+/// that its process is about to exit.
 pub(super) fn is_outdated(world: &World, id: u16) -> bool {
-    let version = world.programs()[world.host(id).program()]
-        .versions()
-        .version();
+    let supported = Level::of_binary(world, world.host(id).program());
     (1..=world.hosts())
         .filter_map(|other| world.node(other))
-        .any(|node| node.service_version() > version)
+        .any(|node| Level::of(node.consensus().settings()) > supported)
 }

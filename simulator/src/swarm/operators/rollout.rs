@@ -1,12 +1,12 @@
 //! A rolling upgrade during faults. See docs/internals/protocol/upgrades.md#rolling-upgrade.
 //!
 //! Nodes get the new binary in random order, and some are downgraded again. After the faults, every
-//! member must run the new binary, and its version must be active.
+//! member must run the new binary, and its version and format must be active.
 
 use std::time::Duration;
 
 use hovercraft_core::node::StopReason;
-use hovercraft_core::{MemberId, Node, NodeId};
+use hovercraft_core::{Format, MemberId, Node, NodeId, Settings};
 use r2p2::Instant;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -30,13 +30,37 @@ const UPGRADE_ALL_SHARE: f64 = 0.25;
 
 const RELEASE_SHARE: f64 = 0.4;
 
+/// A service version and a format. An upgrade raises either of them, or both in one entry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Level {
+    version: u32,
+    format: Format,
+}
+
+impl Level {
+    pub(super) fn of(settings: &Settings) -> Self {
+        Self {
+            version: settings.service_version(),
+            format: settings.service.format(),
+        }
+    }
+
+    pub(super) fn of_binary(world: &World, program: usize) -> Self {
+        let versions = world.programs()[program].versions();
+        Self {
+            version: versions.version(),
+            format: versions.own().format(),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Rollout {
     rng: SmallRng,
     mean_step_interval: Duration,
     next_step_at: Instant,
-    /// The new binary's version, if higher than the old one's.
-    new_version: Option<u32>,
+    /// The new binary's level, if higher than the old one's.
+    new_level: Option<Level>,
     is_version_proposed: bool,
     /// Whether the operator is holding the version change, or is about to.
     wants_hold: bool,
@@ -46,6 +70,9 @@ pub(crate) struct Rollout {
     /// A host that was deliberately downgraded, but hasn't started the old binary yet.
     downgraded: Option<u16>,
     may_downgrade: bool,
+    raises_format: bool,
+    /// Whether steps follow each other at once, without downgrades before the version change.
+    is_hurried: bool,
     is_healed: bool,
     terminal: Terminal<()>,
 }
@@ -56,8 +83,7 @@ impl Rollout {
             return None;
         }
 
-        let [old, new] =
-            [OLD_BINARY, NEW_BINARY].map(|number| world.programs()[number].versions().version());
+        let [old, new] = [OLD_BINARY, NEW_BINARY].map(|number| Level::of_binary(world, number));
         // Without downgrades, the version changes a third of the way through the faults.
         let pace = options.schedule.fault_time / (3 * u32::from(options.cluster.nodes + 1));
         let mut rng = stream(options.seed, "rollout", 0);
@@ -65,13 +91,15 @@ impl Rollout {
             next_step_at: world.now() + pace + random_delay(&mut rng, pace),
             rng,
             mean_step_interval: pace,
-            new_version: (new > old).then_some(new),
+            new_level: (new > old).then_some(new),
             is_version_proposed: false,
             wants_hold: options.upgrade.holds,
             ever_upgraded: Vec::new(),
             excluded: Vec::new(),
             downgraded: None,
             may_downgrade: options.upgrade.downgrades,
+            raises_format: new.format > old.format,
+            is_hurried: false,
             is_healed: false,
             terminal: Terminal::new(Purpose::Upgrade),
         })
@@ -80,7 +108,17 @@ impl Rollout {
     pub(crate) fn heal(&mut self, world: &World) {
         self.is_healed = true;
         self.wants_hold = false;
+        self.hurry(world);
+    }
+
+    pub(crate) fn hurry(&mut self, world: &World) {
+        self.is_hurried = true;
         self.next_step_at = world.now();
+    }
+
+    /// Whether the cluster has yet to switch to a new format.
+    pub(crate) fn will_switch(&self) -> bool {
+        self.raises_format && !self.is_version_proposed
     }
 
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
@@ -96,17 +134,23 @@ impl Rollout {
             return Some(format!("the nodes {waiting:?} do not run the new binary"));
         }
 
-        let version = self
-            .new_version
-            .filter(|version| leader.service_version() != *version)?;
+        let active = Level::of(leader.consensus().settings());
+        let level = self.new_level.filter(|level| *level != active)?;
         Some(format!(
-            "all members run the new binary, but version {version} is not active"
+            "all members run the new binary, but {level:?} is not active"
         ))
     }
 
     /// Repairs nodes that refuse to run, and takes the next step when it's due.
     pub(crate) fn act(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
+        let was_pending = self.will_switch();
         self.observe(world);
+        if was_pending && !self.will_switch() {
+            world.tally_mut().count("format_switches");
+            if !self.is_healed {
+                world.tally_mut().count("format_switches_under_faults");
+            }
+        }
         self.terminal.poll(world);
         self.downgraded = self
             .downgraded
@@ -133,7 +177,7 @@ impl Rollout {
             return;
         }
 
-        let delay = if self.is_healed {
+        let delay = if self.is_hurried {
             POLL_INTERVAL
         } else {
             random_delay(&mut self.rng, self.mean_step_interval)
@@ -149,7 +193,7 @@ impl Rollout {
     /// Records which members run the new binary, and checks that the version change isn't held back
     /// or premature.
     fn observe(&mut self, world: &mut World) {
-        let Some(version) = self.new_version else {
+        let Some(level) = self.new_level else {
             return;
         };
         if self.is_version_proposed {
@@ -168,14 +212,14 @@ impl Rollout {
 
         let Some(node) = hosts()
             .filter_map(|host| host.node())
-            .find(|node| node.service_version() == version)
+            .find(|node| Level::of(node.consensus().settings()) == level)
         else {
             return;
         };
         self.is_version_proposed = true;
         if self.wants_hold {
             let what = format!(
-                "{:?} has version {version} in its log, although the operator holds it back",
+                "{:?} has {level:?} in its log, although the operator holds it back",
                 node.me()
             );
             world.report(Violation::WrongVersion { what });
@@ -184,8 +228,8 @@ impl Rollout {
 
         let log = node.consensus().log();
         let is_change = |index: &u64| {
-            log.settings_at(*index).service_version() == version
-                && log.settings_at(index - 1).service_version() < version
+            Level::of(log.settings_at(*index)) == level
+                && Level::of(log.settings_at(index - 1)) < level
         };
         let Some(index) = (log.first()..=log.last()).find(is_change) else {
             return;
@@ -197,7 +241,7 @@ impl Rollout {
         if let Some(&member) = log.membership_at(index).members.keys().find(is_awaited) {
             world.report(Violation::VersionTooEarly {
                 index,
-                version,
+                version: level.version,
                 member,
             });
         }
@@ -238,7 +282,7 @@ impl Rollout {
             self.release(world, waiting.into_iter().map(NodeId).collect());
         } else if self.may_downgrade
             && (self.is_version_proposed
-                || !self.is_healed && self.rng.random_bool(downgrade_share))
+                || !self.is_hurried && self.rng.random_bool(downgrade_share))
         {
             let Some(&id) = upgraded.choose(&mut self.rng) else {
                 return;

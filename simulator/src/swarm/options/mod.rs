@@ -755,6 +755,7 @@ impl Options {
                 "upgrade-at-once",
                 self.upgrades() && self.upgrade.at_once && self.disks.is_durable(),
             ),
+            ("format-only", self.upgrades() && self.upgrade.only_format),
             ("cluster-ids", self.requires_cluster_id()),
             (
                 "neighbour",

@@ -12,6 +12,10 @@ pub struct UpgradeOptions {
     pub holds: bool,
     /// Durable nodes may all be upgraded together.
     pub at_once: bool,
+    /// Both binaries have the same service and differ only in their format, as in an upgrade of
+    /// HovercRaft alone. Needs
+    /// [`Simulation::with_format_upgrades`](crate::check::Simulation::with_format_upgrades).
+    pub only_format: bool,
 }
 
 impl UpgradeOptions {
@@ -21,6 +25,7 @@ impl UpgradeOptions {
             downgrades: sampler.chance("downgrades", 0.6),
             holds: sampler.chance("holds", 0.3),
             at_once: sampler.chance("upgrade at once", 0.25),
+            only_format: sampler.chance("only format", 0.25),
         }
     }
 }

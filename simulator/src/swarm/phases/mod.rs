@@ -143,13 +143,16 @@ pub(crate) fn run_plan(
 
 /// Returns options and a plan that agree on whether the run has an upgrade, and keys.
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
-    let plan = plan.for_run(options);
-    let old = if options.upgrades() {
+    let mut options = options.clone();
+    options.upgrade.only_format &= plan.has_format_upgrades && options.upgrades();
+    let plan = plan.for_run(&options);
+    let old = if options.upgrade.only_format {
+        Some(plan.new.clone())
+    } else if options.upgrades() {
         plan.old.clone()
     } else {
         None
     };
-    let mut options = options.clone();
     options.upgrade.is_wanted = old.is_some();
     if plan.has_named_keys {
         options.security.require_seals();
@@ -189,8 +192,9 @@ fn observed_world(
         .old
         .as_ref()
         .is_some_and(|old| old.version() < plan.new.version());
-    let has_old_format = (raises_version || options.panics())
-        && rand::RngExt::random(&mut crate::streams::stream(options.seed, "format", 0));
+    let has_old_format = options.upgrade.only_format
+        || (raises_version || options.panics())
+            && rand::RngExt::random(&mut crate::streams::stream(options.seed, "format", 0));
 
     let program = |age: Age| {
         let build = plan.build(age);

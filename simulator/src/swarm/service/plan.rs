@@ -20,6 +20,8 @@ pub(crate) struct Plan {
     pub(crate) new: Build,
     /// The binary that the cluster starts with, if there is an upgrade.
     pub(crate) old: Option<Build>,
+    /// Whether some upgrades replace `old` with the new service in the previous format.
+    pub(crate) has_format_upgrades: bool,
     /// Builds the steady-state check's requests. If `None`, they are generated as usual.
     pub(crate) probe: Option<fn(Class) -> Bytes>,
     pub(crate) models: Vec<Model>,
@@ -60,6 +62,7 @@ impl Plan {
         Self {
             new,
             old: None,
+            has_format_upgrades: false,
             probe: None,
             models: Vec::new(),
             keys: Keys::default(),
