@@ -24,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::service::{BoxError, decode, encode};
 use hovercraft_core::snapshot::CHUNK_LEN;
+use hovercraft_core::table::Table;
 use hovercraft_core::{
     Class, ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd, StateMachine, UnixTime,
 };
@@ -50,6 +51,8 @@ pub(super) struct Ledger {
     /// The number and fencing token of each write.
     lines: Vec<(u64, u64)>,
     hash: u64,
+    /// Each write's token once more, if the phase has tables.
+    table: Option<Table<u64, u64>>,
     /// The agreed time of day in the timeline's first entry, which ends the old sessions.
     began_on: UnixTime,
     /// The agreed time of day in the last write.
@@ -79,6 +82,13 @@ struct Appended {
 }
 
 impl Ledger {
+    pub(super) fn new(has_table: bool) -> Self {
+        Self {
+            table: has_table.then(Table::default),
+            ..Self::default()
+        }
+    }
+
     /// Returns the numbers of all writes, in order.
     pub(super) fn writes(&self) -> Vec<u64> {
         self.lines.iter().map(|(write, _)| *write).collect()
@@ -146,6 +156,11 @@ impl StateMachine for Ledger {
         }));
 
         self.lines.push((write, token));
+        if let Some(table) = &mut self.table {
+            table.put(&write, &token);
+            let (earlier, token) = self.lines[scramble(write) as usize % self.lines.len()];
+            assert_eq!(table.get(&earlier), Some(token), "the table has lost a row");
+        }
         self.written_on = context.wall_clock();
         self.hash = scramble(self.hash ^ write) ^ token;
         if write.is_multiple_of(3) {
@@ -172,7 +187,7 @@ impl StateMachine for Ledger {
     fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn state_hash(&self) -> Option<u64> {
-        Some(self.hash)
+        Some(self.hash ^ self.table.as_ref().map_or(0, Table::state_hash))
     }
 
     fn snapshot(&self) -> Vec<u8> {

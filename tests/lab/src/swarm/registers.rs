@@ -63,6 +63,7 @@ pub fn registers() -> Simulation {
             .or_typed(Schemas::Migrated, typed::simulation(Schemas::Migrated));
         Simulation::from(check)
             .with_bounds()
+            .with_format_upgrades()
             .with_phases(&OwnPhases)
             .with_recorded_seeds(RECORDED_SEEDS)
     });

@@ -46,7 +46,7 @@ use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 use simulator::swarm::{Options, POLL_INTERVAL, StallTimer, Verdict};
 use simulator::world::{
-    Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address,
+    DiskTrap, Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address,
 };
 use simulator::{Flight, NetworkConfig, Party, World, WorldConfig};
 
@@ -77,7 +77,7 @@ const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Timelines {
     /// Whether some losses leave a survivor to recover from.
     pub recovers: bool,
-    /// Whether `cluster restore` may crash, and the survivor during `cluster recover`.
+    /// Whether `cluster restore` may crash or fail, and the survivor during `cluster recover`.
     pub crashes: bool,
     /// Whether datagrams and a node of the lost cluster reappear next to the new one.
     pub has_remnants: bool,
@@ -91,6 +91,10 @@ pub struct Timelines {
     pub archives: bool,
     /// Whether the clients use a gateway, which outlives the clusters.
     pub has_gateway: bool,
+    /// Whether the service has a table, which a restore must import.
+    pub has_table: bool,
+    /// Whether nodes compact their logs so often that a fault leads to a snapshot transfer.
+    pub has_short_log: bool,
     /// Probability of each of loss, duplication and reordering during the faults.
     pub loss: f64,
 }
@@ -110,6 +114,8 @@ impl Timelines {
             restores_late: draw.chance("late restores", 0.3),
             archives: draw.chance("archived timelines", 0.4),
             has_gateway: draw.chance("gateway of timelines", 0.3),
+            has_table: draw.chance("table of timelines", 0.5),
+            has_short_log: draw.chance("short log of timelines", 0.5),
             loss: draw.share("loss of histories", 0.1),
         })
     }
@@ -148,10 +154,21 @@ impl Timelines {
         if self.archives {
             Archiving::configure(&mut config);
         }
+        if self.has_short_log {
+            let limits = &mut config.node.limits;
+            limits.retention.entries_max = 4;
+            limits.snapshots.wal_retained_min = 0;
+            limits.snapshots.after_entries = 10;
+            if self.has_table {
+                limits.snapshots = limits.snapshots.with_checkpoints_after(1 << 24, 10);
+            }
+        }
         // Don't run any node before the clocks are set.
         config.launch = Launch::default();
 
-        let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);
+        let has_table = self.has_table;
+        let world = World::new(config, move || Ledger::new(has_table));
+        let mut phase = Phase::new(*self, slot.insert(world), rng);
         let stall = phase
             .run()
             .err()
@@ -171,13 +188,16 @@ impl fmt::Display for Timelines {
             restores_late,
             archives,
             has_gateway,
+            has_table,
+            has_short_log,
             loss,
         } = self;
         write!(
             f,
             "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks \
              {begins_ahead}, late clocks {ends_behind}, late restores {restores_late}, archives \
-             {archives}, gateway {has_gateway}, loss {:.1}%",
+             {archives}, gateway {has_gateway}, table {has_table}, short log {has_short_log}, \
+             loss {:.1}%",
             loss * 100.0
         )
     }
@@ -540,6 +560,10 @@ impl Phase<'_> {
             2 => self.cut_off(id),
             3 => self.kill_all(),
             4 => _ = self.world.node_mut(id).take_snapshot(),
+            5 => {
+                let trap = DiskTrap::Crash(self.rng.random_range(0..12));
+                self.world.host_mut(id).volume_mut().set_trap(trap);
+            }
             _ => {}
         }
     }
