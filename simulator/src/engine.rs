@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::file_system::{Access, File, Files};
-use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{
+use hovercraft_core::service::table::{
     Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit,
 };
+use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_storage::space::check_growth;
 use hovercraft_storage::tables::TableFiles;
 

@@ -31,4 +31,4 @@ pub use hovercraft_config::{
 #[doc(inline)]
 pub use hovercraft_core::config::Mode;
 #[doc(inline)]
-pub use hovercraft_core::requests::repliers::ReplierChoice;
+pub use hovercraft_core::in_flight::repliers::ReplierChoice;

@@ -182,9 +182,9 @@ pub use hovercraft_commands::Runnable;
 #[doc(inline)]
 pub use hovercraft_control::log_output::LogWriter;
 #[doc(inline)]
-pub use hovercraft_core::service::{Alarms, Metrics, Migration, Since};
+pub use hovercraft_core::service::table::{MigratingTable, Table};
 #[doc(inline)]
-pub use hovercraft_core::table::{MigratingTable, Table};
+pub use hovercraft_core::service::{Alarms, Metrics, Migration, Since};
 #[doc(inline)]
 pub use hovercraft_core::{
     Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime,

@@ -174,4 +174,4 @@ pub use hovercraft_core::service::{
 #[doc(no_inline)]
 pub use crate::Service;
 #[doc(inline)]
-pub use hovercraft_core::table::{ByteTable, Pairs, Range, StartsWith};
+pub use hovercraft_core::service::table::{ByteTable, Pairs, Range, StartsWith};

@@ -7,18 +7,19 @@ use hovercraft_core::admin::ConfirmedHash;
 use hovercraft_core::applier::{
     Applier, Committed, Completion, Effect, Overlap, Part, Step, Work, WorkQueue,
 };
+use hovercraft_core::checkpoint::{Store, peek_tables};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::log::settings::SettingError;
 use hovercraft_core::node::SnapshotMeta;
+use hovercraft_core::service::table::EngineFiles;
 use hovercraft_core::service::trail::Trail;
 use hovercraft_core::service::{Reply, Versions};
 use hovercraft_core::snapshot::{
     Opened, SnapshotInfo, SnapshotRequest, SnapshotStore, SnapshotStoreEvent,
 };
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::{EngineFiles, Store, peek_tables};
 use hovercraft_core::{Instant, LogIndex, Membership, Revocation, Settings, Skip, UnixTime};
 
 use crate::segment::Segment;

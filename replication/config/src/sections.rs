@@ -3,10 +3,10 @@ use std::time::Duration;
 
 use hovercraft_core::applier::message_bytes_max;
 use hovercraft_core::config::{Limits, SnapshotLimits, Timing};
+use hovercraft_core::in_flight::unordered::UnorderedLimits;
 use hovercraft_core::log::Retention;
 use hovercraft_core::log::key_budget::KeyBudget;
 use hovercraft_core::log::settings::{LEASE_WAIT_S_MAX, Settings};
-use hovercraft_core::requests::unordered::UnorderedLimits;
 use hovercraft_core::service::KEY_BYTES_MAX;
 use hovercraft_core::session::{REPLY_OVERHEAD, SessionLimits};
 use hovercraft_multicast::gateway::GatewayConfig;

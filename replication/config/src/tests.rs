@@ -5,7 +5,7 @@ use std::time::Duration;
 use hovercraft_core::applier::ApplierConfig;
 use hovercraft_core::config::{Mode, SnapshotLimits, Timing};
 use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
-use hovercraft_core::requests::repliers::ReplierChoice;
+use hovercraft_core::in_flight::repliers::ReplierChoice;
 use r2p2::Address;
 
 use super::*;

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::id::BuildInfo;
 use crate::id::{GroupId, LogIndex, MemberId, NodeId};
+use crate::in_flight::fetcher::FetchLimits;
+use crate::in_flight::repliers::ReplierChoice;
+use crate::in_flight::sessionless_dedup::SessionlessDedupLimits;
+use crate::in_flight::unordered::UnorderedLimits;
 use crate::log::Retention;
 use crate::log::settings::Settings;
 use crate::membership::{Addresses, Membership};
 use crate::message::pending_appends::PendingAppendLimits;
-use crate::requests::fetcher::FetchLimits;
-use crate::requests::repliers::ReplierChoice;
-use crate::requests::sessionless_dedup::SessionlessDedupLimits;
-use crate::requests::unordered::UnorderedLimits;
 use crate::service::Versions;
 use crate::storage::DiskSpace;
 

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hovercraft_core::file_system::Database;
+use hovercraft_core::service::table::Engine;
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::Engine;
 use hovercraft_runtime::storage::{self, Activity, Engines};
 
 use self::database::Sled;

@@ -4,13 +4,14 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use hovercraft_core::backup::{RestoreRefusal, Restored};
+use hovercraft_core::checkpoint::{Store, peek_tables};
 use hovercraft_core::file_system::Files;
 use hovercraft_core::id::{ClusterId, GroupId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
+use hovercraft_core::service::table::EngineFiles;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotRequest, SnapshotStore};
 use hovercraft_core::storage::{HardState, Identity, Persist, StorageError};
-use hovercraft_core::table::{EngineFiles, Store, peek_tables};
 
 use crate::directory::SNAPSHOTS;
 use crate::snapshot_store::FileSnapshotStore;

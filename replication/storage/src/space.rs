@@ -6,10 +6,10 @@
 
 use std::path::Path;
 
+use hovercraft_core::checkpoint::Store;
 use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::snapshot::SnapshotStore;
 use hovercraft_core::storage::{Persist, StorageError, Stored};
-use hovercraft_core::table::Store;
 
 use crate::DiskStorage;
 use crate::config::derive;

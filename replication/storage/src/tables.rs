@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hovercraft_core::file_system::Files;
+use hovercraft_core::service::table::{Engine, EngineFiles};
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Engine, EngineFiles};
 
 use crate::directory::{names_in, remove_file};
 

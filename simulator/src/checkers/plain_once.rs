@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use hovercraft_core::LogIndex;
+use hovercraft_core::in_flight::sessionless_dedup::SessionlessDedupLimits;
 use hovercraft_core::log::entry::{Entry, EntryKind};
-use hovercraft_core::requests::sessionless_dedup::SessionlessDedupLimits;
 use r2p2::{Digest, Instant};
 
 use super::recent::trim_history;

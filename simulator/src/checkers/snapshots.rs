@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use hovercraft_core::applier::Applier;
+use hovercraft_core::in_flight::sessionless_dedup::SessionlessDedupLimits;
 use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::node::SnapshotMeta;
-use hovercraft_core::requests::sessionless_dedup::SessionlessDedupLimits;
 use hovercraft_core::snapshot::SnapshotRequest;
 use hovercraft_core::{LogIndex, Membership, Node, NodeId, Settings};
 use r2p2::{Digest, Instant};

@@ -1,6 +1,6 @@
 //! A typed service with one table, for quota tests.
 
-use hovercraft_core::table::Table;
+use hovercraft_core::service::table::Table;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 

@@ -5,13 +5,14 @@ use std::sync::{Arc, Mutex};
 use hovercraft_core::applier::{
     Applier, ApplierConfig, Committed, LocalAnswer, LocalQuery, LocalReadId, Part, SlowRead, Work,
 };
+use hovercraft_core::checkpoint;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::log::tick_entry::TickEntry;
+use hovercraft_core::service::table::{
+    Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, Version, Visit,
+};
 use hovercraft_core::snapshot::{SnapshotRequest, SnapshotStoreEvent};
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::{
-    self, Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, Version, Visit,
-};
 use hovercraft_core::{Instant, NodeId};
 
 use super::*;
@@ -134,7 +135,7 @@ struct Node {
 impl Node {
     fn new() -> Self {
         let disk = Disk::default();
-        let store = table::Store::open(Box::new(disk.clone()), 1).unwrap();
+        let store = checkpoint::Store::open(Box::new(disk.clone()), 1).unwrap();
         let config = ApplierConfig {
             workers: 2,
             ..ApplierConfig::new(NODE)

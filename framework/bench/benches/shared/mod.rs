@@ -8,9 +8,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::in_flight::unordered::{Arrival, UnorderedLimits, UnorderedSet};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message};
-use hovercraft_core::requests::unordered::{Arrival, UnorderedLimits, UnorderedSet};
 use hovercraft_core::service::{Timers, Typed, encode};
 use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId, StateMachine};
 use hovercraft_kv::{Kv, Request};

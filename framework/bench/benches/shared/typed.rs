@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::marker::PhantomData;
 
+use hovercraft_core::service::table::Table;
 use hovercraft_core::service::{Effects, Message, Typed, encode};
-use hovercraft_core::table::Table;
 use hovercraft_core::{
     Class, Context, IntoStateMachine, QueryContext, Reply, Service, StateMachine,
 };

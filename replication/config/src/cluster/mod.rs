@@ -6,7 +6,7 @@ mod validate;
 use std::path::PathBuf;
 
 use hovercraft_core::config::Mode;
-use hovercraft_core::requests::repliers::ReplierChoice;
+use hovercraft_core::in_flight::repliers::ReplierChoice;
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
 use r2p2::Address;
 use r2p2_udp::Provider;

@@ -3,12 +3,12 @@ use std::thread;
 
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::applier::{Applier, RestoreError};
+use hovercraft_core::checkpoint::load_newest;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
 use hovercraft_core::service::{Class, Descriptor, Incompatibility, Machine, Versions};
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::load_newest;
 use hovercraft_runtime::node::{DataIncompatibility, StartError, service_thread};
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{DiskStorage, Tables, files};

@@ -23,7 +23,7 @@ pub struct StateDigest {
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,
-    /// Whether `state` is the library's [table hash](crate::table::Summary) rather than the
+    /// Whether `state` is the library's [table hash](crate::service::table::Summary) rather than the
     /// service's own.
     pub is_table_hash: bool,
     /// The hash of the service's plain fields.

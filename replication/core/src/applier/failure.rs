@@ -8,7 +8,7 @@ use crate::id::LogIndex;
 use crate::log::settings::Skip;
 use crate::panics::take_location;
 use crate::service::LOCAL_FAILURE;
-use crate::table::UNREADABLE;
+use crate::service::table::UNREADABLE;
 
 /// The service panicked while applying an entry.
 ///
@@ -142,7 +142,7 @@ impl Halt {
 
 impl ApplyPanic {
     /// Whether a table couldn't be read from disk. The node then stops with the error from
-    /// [`Store::check`](crate::table::Store::check).
+    /// [`Store::check`](crate::checkpoint::Store::check).
     pub fn is_failed_read(&self) -> bool {
         self.message.starts_with(UNREADABLE)
     }

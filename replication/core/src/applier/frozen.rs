@@ -14,7 +14,7 @@
 //! 3. Service state, in blocks prefixed with their length (u32). An empty block ends it, so the
 //!    service can read to EOF and truncation is still detected.
 //!
-//! If the service has [tables](crate::table), format version 8 and their rows come first, except in
+//! If the service has [tables](crate::checkpoint), format version 8 and their rows come first, except in
 //! a checkpoint.
 
 use std::fmt;
@@ -24,10 +24,13 @@ use r2p2::Instant;
 
 use super::numbering::Numbering;
 use super::unacknowledged::Unacknowledged;
+use crate::checkpoint::Store;
+use crate::checkpoint::stream::{self, Destination, Image};
 use crate::id::LogIndex;
 use crate::log::settings::Settings;
 use crate::panics::catch;
 use crate::restore::{RestoreError, read_array, read_error, read_exactly};
+use crate::service::table::ByteTable;
 use crate::service::table::scope;
 use crate::service::{AgreedClock, Descriptor, Machine, SnapshotView, Timers, UnixTime};
 use crate::session::fields::{FieldReader, write_u64s};
@@ -35,8 +38,6 @@ use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 use crate::snapshot::{SnapshotRequest, SnapshotStoreEvent};
 use crate::storage::StorageError;
-use crate::table::stream::{self, Destination, Image};
-use crate::table::{ByteTable, Store};
 
 pub(crate) const VERSION: u16 = 7;
 

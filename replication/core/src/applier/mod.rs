@@ -56,6 +56,8 @@ use bytes::Bytes;
 use r2p2::{Address, Instant};
 
 pub use crate::applier::digests::{FieldDigest, StateDigest};
+use crate::checkpoint::Store;
+use crate::checkpoint::stream::Destination;
 use crate::id::{LogIndex, NodeId};
 use crate::log::settings::Settings;
 use crate::panics::{catch, watch_locations};
@@ -64,8 +66,6 @@ pub use crate::service::events::{MESSAGE_BYTES_MAX, message_bytes_max};
 use crate::service::table::{Meter, scope};
 use crate::service::{Machine, Reply, Timers};
 use crate::session::SessionTable;
-use crate::table::Store;
-use crate::table::stream::Destination;
 pub use beacon::{Beacon, CallId, GivenUp, Running};
 pub use call_history::{CallHistory, FINISHED_CALLS_MAX, FinishedCalls, Interruption, LastRun};
 use calls::Calls;

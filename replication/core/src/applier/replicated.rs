@@ -27,6 +27,7 @@ use crate::mixing::{mix, mix_bytes};
 use crate::panics::catch;
 use crate::restore::RestoreError;
 use crate::service::events::{is_forgotten, message_bytes_max};
+use crate::service::table::{ByteTable, Summary};
 use crate::service::time_use::Observer;
 use crate::service::trail::{Trail, Trigger};
 use crate::service::{
@@ -34,7 +35,6 @@ use crate::service::{
     QueryContext, Reply, Seed, SessionEnd, Timeline, Timers, UnixTime,
 };
 use crate::session::{Admission, Compatibility, Sender, SessionTable};
-use crate::table::{ByteTable, Summary};
 
 const PROBES_PER_BATCH_MAX: usize = 256;
 

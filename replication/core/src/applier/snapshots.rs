@@ -6,11 +6,12 @@ use std::sync::Arc;
 use super::frozen::{Head, StoreVersion};
 use super::{Applier, Effect, Frozen, Unavailable, frozen};
 use crate::Format;
+use crate::checkpoint::stream;
+use crate::checkpoint::stream::Destination;
 use crate::restore::RestoreError;
+use crate::service::table::ByteTable;
 use crate::service::{Descriptor, Machine, Rules, SnapshotView};
 use crate::snapshot::SnapshotInfo;
-use crate::table::stream::Destination;
-use crate::table::{ByteTable, stream};
 
 impl Applier {
     /// Captures the replicated state so that another thread can write it as a snapshot.

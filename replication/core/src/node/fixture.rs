@@ -22,6 +22,7 @@ use crate::applier::Work;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId};
+use crate::in_flight::sessionless_dedup::SessionlessDedup;
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead, identity};
 use crate::log::settings::Settings;
@@ -29,7 +30,6 @@ use crate::membership::{Addresses, Membership};
 use crate::message::{
     Append, AppendAck, AppendEntries, AppendEntry, Envelope, Message, Vote, VoteReply,
 };
-use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
 use crate::storage::Stored;
 use crate::storage::starts::Starts;
@@ -174,7 +174,7 @@ impl Parts {
         self.bodies
             .insert(
                 START,
-                crate::requests::unordered::Arrival::at(START),
+                crate::in_flight::unordered::Arrival::at(START),
                 &head,
                 body,
             )

@@ -135,8 +135,8 @@ use crate::applier::{ApplyReport, ExecutedReads, Halt, LocalReadId, RunningReads
 use crate::config::{Mode, NodeConfig, StaleStore};
 use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
+use crate::in_flight::unordered::UnorderedSet;
 use crate::membership::{Addresses, HostName, Membership};
-use crate::requests::unordered::UnorderedSet;
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{DiskSpace, MemoryWal, StorageError, Stored, Wal};

@@ -12,8 +12,10 @@ use super::fixture::{addresses, append, blanks, group, member, settings};
 use super::snapshots::{Meta, SessionlessWrite};
 use crate::applier::Work;
 use crate::applier::digests::StateDigest;
+use crate::checkpoint::execute_work;
 use crate::config::{BuildInfo, Mode, NodeConfig};
 use crate::id::{GroupId, LogIndex, NodeId, Term};
+use crate::in_flight::sessionless_dedup::SessionlessDedup;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
@@ -21,7 +23,6 @@ use crate::message::{
     Message, Piece, RepairFetch, SnapshotChunk, SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
-use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
 use crate::snapshot::{
     ChunkRequester, MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
@@ -29,7 +30,6 @@ use crate::snapshot::{
 };
 use crate::storage::MemoryWal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
-use crate::table::execute_work;
 
 const SESSIONLESS: Address = Address::v4(Ipv4Addr::LOCALHOST, 999);
 

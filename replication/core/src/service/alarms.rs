@@ -27,7 +27,7 @@ const TIMER_KEY: u8 = 0;
 ///
 /// ```
 /// # use hovercraft_core::service::{Alarms, Context, UnixTime};
-/// # use hovercraft_core::table::Table;
+/// # use hovercraft_core::service::table::Table;
 /// struct Shop {
 ///     offers: Table<u64, String>,
 ///     expiries: Alarms<u64>,

@@ -589,7 +589,7 @@ impl<'a, E> Context<'a, E> {
     ///
     /// ```
     /// # use hovercraft_core::service::{Context, Effects, QueryContext};
-    /// # use hovercraft_core::table::Table;
+    /// # use hovercraft_core::service::table::Table;
     /// # let mut effects = Effects::default();
     /// # let context = &mut Context::<()>::new(QueryContext::at(1), &mut effects);
     /// let mut outbox: Table<u128, String> = Table::new();
@@ -655,14 +655,14 @@ impl<'a, E> Context<'a, E> {
     /// A method of `#[service]` needs this only to go on after a step has failed, because its own
     /// `Err` rolls back everything. Transactions may be nested.
     ///
-    /// [Rows](crate::table::Table), timers and events are always rolled back. For other fields,
+    /// [Rows](crate::service::table::Table), timers and events are always rolled back. For other fields,
     /// `state` must be the service itself, and the transaction must either stand in the
     /// `#[service]` block, or be the last change that a call of a service without partitions makes.
     /// The harness and the simulator report a field that stays changed.
     ///
     /// ```
     /// # use hovercraft_core::service::{Context, Effects, QueryContext};
-    /// # use hovercraft_core::table::Table;
+    /// # use hovercraft_core::service::table::Table;
     /// # let mut effects = Effects::default();
     /// # let context = &mut Context::<()>::new(QueryContext::at(1), &mut effects);
     /// let mut balances: Table<String, u64> = Table::new();

@@ -34,7 +34,7 @@ mod reply;
 mod rollback;
 pub mod schema;
 mod state_view;
-pub(crate) mod table;
+pub mod table;
 #[doc(hidden)]
 pub mod time_use;
 mod timeline;
@@ -365,7 +365,7 @@ pub trait StateMachine: Send + 'static {
     /// the service keeps running.
     ///
     /// The default calls [`snapshot`](Self::snapshot), which blocks requests until it returns. That
-    /// is fine if most of your data is in [tables](crate::table::ByteTable). For other large state,
+    /// is fine if most of your data is in [tables](crate::service::table::ByteTable). For other large state,
     /// return a copy-on-write view, and override [`restore_from`](Self::restore_from) as well.
     fn view(&self) -> Box<dyn SnapshotView> {
         Box::new(self.snapshot())

@@ -6,7 +6,7 @@ pub const CHUNK_LEN: usize = 8 << 10;
 /// Identifies a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotInfo {
-    /// Hash of the whole snapshot, or 0 for a [checkpoint](crate::table).
+    /// Hash of the whole snapshot, or 0 for a [checkpoint](crate::checkpoint).
     pub id: u64,
     /// Index of the last entry in the snapshot.
     pub index: LogIndex,
@@ -40,7 +40,7 @@ impl SnapshotInfo {
         }
     }
 
-    /// Whether this is a checkpoint in the local [`Store`](crate::table::Store), which peers can't
+    /// Whether this is a checkpoint in the local [`Store`](crate::checkpoint::Store), which peers can't
     /// fetch.
     pub fn is_checkpoint(&self) -> bool {
         self.id == 0

@@ -43,8 +43,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, Thread};
 use std::{fmt, fs};
 
+use hovercraft_core::service::table::{Batch, Engine, TableId, Version};
 use hovercraft_core::storage::{StorageError, io_error, io_error_at};
-use hovercraft_core::table::{Batch, Engine, TableId, Version};
 use hovercraft_runtime::storage::Activity;
 
 use self::directory::Directory;

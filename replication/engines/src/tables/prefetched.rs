@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use hovercraft_core::table::StoredValue;
+use hovercraft_core::service::table::StoredValue;
 use lsm_tree::Slice;
 
 /// The cache is direct-mapped, so a colliding key evicts the previous one.

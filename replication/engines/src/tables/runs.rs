@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use bytes::Bytes;
+use hovercraft_core::service::table::{Scan, StoredValue, TableId, Version, Visit};
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Scan, StoredValue, TableId, Version, Visit};
 use hovercraft_runtime::storage::Wait;
 use lsm_tree::Slice;
 use serde::{Deserialize, Serialize};

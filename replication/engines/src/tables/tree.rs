@@ -7,8 +7,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, 
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::service::table::{Batch, TableId, TableSize};
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::{Batch, TableId, TableSize};
 
 use super::directory::{Directory, Purpose};
 use super::file::{ENTRY_OVERHEAD, Entry, FileWriter, SortedFile};

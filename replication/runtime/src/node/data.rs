@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use hovercraft_config::ClusterConfig;
+use hovercraft_core::checkpoint::{DurableSnapshotStore, load_newest};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore};
 use hovercraft_core::storage::{StorageError, Stored};
-use hovercraft_core::table::{DurableSnapshotStore, load_newest};
 use hovercraft_storage::directory::{DISPUTED_STATE, SNAPSHOTS};
 use hovercraft_storage::space::free_at_start;
 

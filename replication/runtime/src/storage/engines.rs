@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use hovercraft_core::file_system::Database;
+use hovercraft_core::service::table::Engine;
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::Engine;
 
 use super::Activity;
 

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use hovercraft_core::checkpoint::Store;
+use hovercraft_core::service::table::EngineFiles;
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::{EngineFiles, Store};
 use hovercraft_storage::tables::TableFiles;
 
 use super::activity::Activity;

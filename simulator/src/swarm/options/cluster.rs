@@ -1,7 +1,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_core::requests::repliers::ReplierChoice;
+use hovercraft_core::in_flight::repliers::ReplierChoice;
 use hovercraft_core::{Mode, Timing};
 use r2p2::client::Route;
 

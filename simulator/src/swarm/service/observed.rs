@@ -14,11 +14,11 @@ use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::reasons::{KEY_REUSED, KEYS_FULL};
 use hovercraft_core::service::data::{Data, Detail};
+use hovercraft_core::service::table::{Summary, UNREADABLE};
 use hovercraft_core::service::{
     Descriptor, Effects, KeyUsage, Machine, MethodTable, Metrics, Partitions, ShortRead,
     SnapshotView, Versions, ViewOffer, time_use,
 };
-use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
 use super::age::Age;

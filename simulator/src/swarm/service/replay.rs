@@ -5,8 +5,8 @@
 //! each call in the cluster.
 
 use hovercraft_core::service::audit::audited;
+use hovercraft_core::service::table::copy_state;
 use hovercraft_core::service::{Effects, Machine, is_alarm_timer};
-use hovercraft_core::table::copy_state;
 use hovercraft_core::{Context, LogIndex, Reply};
 use r2p2::Instant;
 use rand::RngExt;

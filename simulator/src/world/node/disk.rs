@@ -1,8 +1,8 @@
 use hovercraft_admin::start::Write;
 use hovercraft_core::Membership;
+use hovercraft_core::checkpoint::peek_tables;
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::Identity;
-use hovercraft_core::table::peek_tables;
 use hovercraft_simulated_disk::Loss;
 
 use super::hosts::Nodes;

@@ -399,7 +399,7 @@ fn list(disk: &SimulatedDisk, directory: &Path, pattern: &str) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::table::{Store, load_newest};
+    use hovercraft_core::checkpoint::{Store, load_newest};
 
     use super::*;
     use crate::engine::{ReadFault, table_files};

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hovercraft_core::checkpoint::Store;
 use hovercraft_core::file_system::{Access, Kind};
 use hovercraft_core::snapshot::{Opened, SnapshotInfo};
 use hovercraft_core::storage::{Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored};
-use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
 use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
 use hovercraft_storage::directory::{MANIFEST, SNAPSHOTS};

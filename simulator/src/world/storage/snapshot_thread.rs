@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft_core::applier::Frozen;
+use hovercraft_core::checkpoint::Store;
+use hovercraft_core::checkpoint::execute_work;
 use hovercraft_core::snapshot::{
     self, MemorySnapshotStore, Opened, SnapshotInfo, SnapshotRequest, SnapshotStoreEvent,
     SnapshotStoreWork, save_snapshot,
 };
 use hovercraft_core::storage::{StorageError, Wal};
-use hovercraft_core::table::Store;
-use hovercraft_core::table::execute_work;
 use hovercraft_core::{LogIndex, Term};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hovercraft_core::checkpoint::{Store, load_newest};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::{Identity, Persist, Storage as _, StorageError, Stored};
-use hovercraft_core::table::{Store, load_newest};
 use hovercraft_core::{GroupId, NodeId};
 use hovercraft_simulated_disk::{Loss, SimulatedDisk};
 use hovercraft_storage::group_commit::commit;

@@ -1,14 +1,14 @@
 use std::fmt;
 use std::time::Duration;
 
+use hovercraft_core::checkpoint::DurableSnapshotStore;
+use hovercraft_core::checkpoint::load_newest;
 use hovercraft_core::file_system::Access;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{MemorySnapshotStore, Opened, SnapshotStoreEvent};
 use hovercraft_core::storage::{
     Data, DiskSpace, Identity, MemoryWal, Persist, StorageError, Stored, Terms, Wal,
 };
-use hovercraft_core::table::DurableSnapshotStore;
-use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
 use hovercraft_simulated_disk::{Loss, Trap};
 use r2p2::Instant;

@@ -22,9 +22,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::service::table::Table;
 use hovercraft_core::service::{BoxError, decode, encode};
 use hovercraft_core::snapshot::CHUNK_LEN;
-use hovercraft_core::table::Table;
 use hovercraft_core::{
     Class, ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd, StateMachine, UnixTime,
 };

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use hovercraft_core::Context;
-use hovercraft_core::table::{MigratingTable, Table};
+use hovercraft_core::service::table::{MigratingTable, Table};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 
 use hovercraft_core::service::Message;
-use hovercraft_core::table::{Range, Table};
+use hovercraft_core::service::table::{Range, Table};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 

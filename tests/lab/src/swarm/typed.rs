@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::reasons::{KEY_REUSED, KEYS_FULL};
+use hovercraft_core::service::table::Table;
 use hovercraft_core::service::{
     KEY_EXPIRY, KEY_LIFETIME_MIN, Message, Migration, Needs, Parallel, ParallelService, Parts,
     Valuewise, decode, encode, with_key,
 };
-use hovercraft_core::table::Table;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use hovercraft_core::service::table::{MigratingTable, Table};
 use hovercraft_core::service::{Migration, Needs, Parallel, ParallelService, Parts};
-use hovercraft_core::table::{MigratingTable, Table};
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use prerequisites::{is_full_sweep, sample};
 use serde::{Deserialize, Serialize};

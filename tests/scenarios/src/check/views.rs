@@ -2,7 +2,7 @@
 //!
 //! See docs/internals/protocol/services.md#slow-reads.
 
-use hovercraft_core::table::Table;
+use hovercraft_core::service::table::Table;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 use simulator::{Simulation, check};

@@ -1,10 +1,10 @@
 use std::fmt;
 
+use hovercraft_core::service::table::Table;
 use hovercraft_core::service::{
     Message, NESTING_MAX, QueryContext, data, decode, decode_sent, encode, encode_row_as_sent,
     wakes,
 };
-use hovercraft_core::table::Table;
 use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 

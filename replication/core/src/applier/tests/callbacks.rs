@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 
 use super::*;
+use crate::service::table::Table;
 use crate::service::{BoxError, SessionEnd, Timeline, UnixTime};
-use crate::table::Table;
 
 /// Records its callbacks. `timer ID MS` sets a timer, and `tell ID TEXT` sends an event.
 #[derive(Default)]

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::calls::counted;
 use super::*;
 use crate::applier::slow_reads::WAITING_MAX;
+use crate::service::table::Table;
 use crate::service::table::bytewise::MERGES_PER_VIEW_MAX;
 use crate::service::{Service, Typed, decode, encode};
-use crate::table::Table;
 use Request::{Add, Count, CountOnClone, Fail, Time};
 
 #[derive(Clone, Default, Serialize, Deserialize)]

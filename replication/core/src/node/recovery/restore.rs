@@ -7,10 +7,10 @@ use r2p2::Instant;
 
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, Term};
+use crate::in_flight::sessionless_dedup::SessionlessDedup;
 use crate::log::{Log, LogRecord, read_cache};
 use crate::node::replica::wal::WalTracker;
 use crate::node::snapshots::Meta;
-use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::storage::{HardState, StorageError, Stored, StoredRecord, Wal};
 
 pub(crate) struct Restored {

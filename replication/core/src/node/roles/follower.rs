@@ -23,6 +23,8 @@ use super::time::Timekeeper;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::in_flight::fetcher::{Missing, timeout_factor};
+use crate::in_flight::repliers::QUEUE_MIN;
 use crate::log::Log;
 use crate::log::entry::EntryKind;
 use crate::membership::Membership;
@@ -38,8 +40,6 @@ use crate::node::peers::Peers;
 use crate::node::replica::Replica;
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
-use crate::requests::fetcher::{Missing, timeout_factor};
-use crate::requests::repliers::QUEUE_MIN;
 
 const REPORTED_GAPS_MAX: usize = 16;
 
@@ -1696,7 +1696,7 @@ mod tests {
             };
             parts.bodies.insert(
                 START,
-                crate::requests::unordered::Arrival::at(START),
+                crate::in_flight::unordered::Arrival::at(START),
                 &head,
                 vec![0; 12_000].into(),
             );

@@ -35,6 +35,7 @@ use crate::collections::fair_queue::FairQueue;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
+use crate::in_flight::unordered::Arrival;
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
@@ -46,7 +47,6 @@ use crate::node::output::status::Queue;
 use crate::node::peers::Peers;
 use crate::node::replica::Replica;
 use crate::node::requests::execution::Execution;
-use crate::requests::unordered::Arrival;
 use crate::service::{AgreedClock, SessionEnd, UnixTime};
 
 /// How long session updates are collected, so that many clients share one entry.

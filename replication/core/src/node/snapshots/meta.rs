@@ -24,12 +24,12 @@ use r2p2::{Address, Digest, Instant};
 
 use crate::Format;
 use crate::id::{ClusterId, LogIndex, Term};
+use crate::in_flight::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
 use crate::log::Log;
 use crate::log::settings::Settings;
 use crate::log::used_keys::UsedKeys;
 use crate::membership::Membership;
 use crate::mixing::{mix, mix_bytes};
-use crate::requests::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
 use crate::service::Descriptor;
 use crate::snapshot::SnapshotInfo;
 use crate::storage::StorageError;

@@ -2,7 +2,7 @@
 //!
 //! To save the state, the applier freezes it at one log index, and keeps executing while the
 //! snapshot store writes the frozen state to disk. The result is a snapshot file, or a
-//! [checkpoint](crate::table) if the service has tables. Peers and backups can't read a checkpoint
+//! [checkpoint](crate::checkpoint) if the service has tables. Peers and backups can't read a checkpoint
 //! directly, so the node *exports* a readable view of it when they ask for one. See
 //! docs/internals/protocol/snapshots.md#tables.
 

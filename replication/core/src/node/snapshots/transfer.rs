@@ -14,6 +14,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use super::disk::Disk;
+use crate::checkpoint::EARLY_CHUNKS_MAX;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::flow::RoundTrip;
@@ -26,7 +27,6 @@ use crate::node::requests::execution::Execution;
 use crate::snapshot::{
     ChunkWindow, Received, Sealed, SnapshotInfo, SnapshotStoreWork, chunk_checksum,
 };
-use crate::table::EARLY_CHUNKS_MAX;
 
 /// Limit on chunks requested from a source that has just timed out.
 const PROBE_CHUNKS_MAX: usize = 2;

@@ -291,7 +291,7 @@ impl Schema {
         }
     }
 
-    /// Returns whether the type contains a [table](crate::table).
+    /// Returns whether the type contains a [table](crate::checkpoint).
     pub fn has_tables(&self) -> bool {
         self.shapes.iter().any(Shape::is_table)
     }

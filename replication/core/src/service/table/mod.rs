@@ -1,7 +1,7 @@
 //! Ordered maps in a service's state, which may be larger than memory.
 //!
 //! A durable node keeps only a [`Table`]'s recent changes in memory, and the rest in an [`Engine`]
-//! file, which [`crate::table`] writes (docs/internals/protocol/snapshots.md#tables).
+//! file, which [`crate::checkpoint`] writes (docs/internals/protocol/snapshots.md#tables).
 //!
 //! Tables live in `service` because they and the schemas depend on each other.
 

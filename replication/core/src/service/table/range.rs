@@ -33,7 +33,7 @@ starts_with!(A, B, C, D, E: A, (A, B), (A, B, C), (A, B, C, D));
 /// A lazy, double-ended iterator over the rows of a table, in key order.
 ///
 /// ```
-/// # use hovercraft_core::table::Table;
+/// # use hovercraft_core::service::table::Table;
 /// let orders: Table<(String, u64), ()> =
 ///     (1..=5).map(|number| (("ada".to_owned(), number), ())).collect();
 /// let page = |last| {

@@ -30,7 +30,7 @@ use crate::service::{Message, decode, encode, encode_row, type_name};
 /// See `docs/guide/tables.md` in the source repository for indexes, queues and the quota.
 ///
 /// ```
-/// # use hovercraft_core::table::Table;
+/// # use hovercraft_core::service::table::Table;
 /// let mut balances: Table<String, u64> = Table::new();
 /// balances.put("ada", &100);
 /// balances.put("bob", &5);

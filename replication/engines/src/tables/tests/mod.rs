@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::table::{MemoryVersion, Scan, TableSize};
+use hovercraft_core::service::table::{MemoryVersion, Scan, TableSize};
 use hovercraft_platform::entropy;
 use prerequisites::sample;
 

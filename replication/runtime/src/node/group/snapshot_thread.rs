@@ -17,6 +17,7 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use hovercraft_core::applier::{Applier, Frozen, RestoreError};
+use hovercraft_core::checkpoint::execute_work;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
@@ -24,7 +25,6 @@ use hovercraft_core::snapshot::{
     SnapshotStoreEvent, SnapshotStoreWork, save_snapshot,
 };
 use hovercraft_core::storage::{MemoryWal, StorageError, Wal};
-use hovercraft_core::table::execute_work;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::Waker;
 

@@ -1,8 +1,8 @@
+use hovercraft_core::checkpoint::execute_work;
 use hovercraft_core::snapshot::{
     CHUNK_LEN, MemorySnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
 };
 use hovercraft_core::storage::MemoryWal;
-use hovercraft_core::table::execute_work;
 use hovercraft_simulated_disk::{Loss, Trap};
 
 use super::super::format::VERSION;

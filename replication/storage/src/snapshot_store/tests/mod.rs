@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use bytes::Bytes;
+use hovercraft_core::checkpoint::execute_work;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{
     CHUNK_LEN, ChunkRequester, MemorySnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
 };
 use hovercraft_core::storage::MemoryWal;
-use hovercraft_core::table::execute_work;
 use hovercraft_simulated_disk::SimulatedDisk;
 use proptest::prelude::*;
 

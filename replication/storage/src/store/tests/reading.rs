@@ -1,8 +1,8 @@
 //! Reading and scrubbing the WAL, bookmarks, and starting on a full disk.
 
+use hovercraft_core::checkpoint::Store;
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotInfo};
 use hovercraft_core::storage::wal::SCRUB_STEP_BYTES;
-use hovercraft_core::table::Store;
 
 use super::*;
 use crate::tables::TableFiles;

@@ -1,6 +1,6 @@
 //! The typed service behind the `queue` workload.
 
-use hovercraft_core::table::Table;
+use hovercraft_core::service::table::Table;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 

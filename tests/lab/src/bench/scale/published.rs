@@ -5,7 +5,7 @@
 
 use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_commands::args::ModeArg::{self, Hovercraft, HovercraftPlusPlus, Raft};
-use hovercraft_core::requests::repliers::ReplierChoice;
+use hovercraft_core::in_flight::repliers::ReplierChoice;
 use hovercraft_measure::service_time::ServiceTime;
 use serde::Serialize;
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hovercraft_core::service::marks::{Field, touch};
+use hovercraft_core::service::table::MigratingTable;
 use hovercraft_core::service::{Alarms, Effects, Needs, ParallelService};
-use hovercraft_core::table::MigratingTable;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 use simulator::check::PLANNED_PANIC;

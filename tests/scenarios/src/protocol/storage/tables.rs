@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use hovercraft_core::node::StopReason;
+use hovercraft_core::service::table::ByteTable;
 use hovercraft_core::service::{BoxError, decode, encode};
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use r2p2::Instant;
 use simulator::World;

@@ -18,15 +18,15 @@ use crate::collections::fair_queue::Size;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
+use crate::in_flight::fetcher::{Fetched, Fetcher, Missing};
+use crate::in_flight::sessionless_dedup::SessionlessDedup;
+use crate::in_flight::unordered::{Arrival, UnorderedSet, Waiting};
 use crate::log::entry::{RequestHead, identity};
 use crate::log::{Log, LogRecord};
 use crate::message::{self, AppendEntry, Fetch, FetchItem, Message, Piece};
 use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::Queue;
-use crate::requests::fetcher::{Fetched, Fetcher, Missing};
-use crate::requests::sessionless_dedup::SessionlessDedup;
-use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
 const REPLY_HEADROOM: usize = 128;
 

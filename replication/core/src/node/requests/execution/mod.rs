@@ -39,6 +39,7 @@ use crate::applier::{Committed, Halt, Part, Unavailable, Work};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId};
+use crate::in_flight::unordered::Arrival;
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
@@ -46,7 +47,6 @@ use crate::message::{self, ExecutionReport, FailedCalls, FieldHash, StateHash};
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
 use crate::node::output::{Outbox, StopReason};
-use crate::requests::unordered::Arrival;
 use crate::service::{Descriptor, Incompatibility};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::hashes::{ConfirmedHashes, Outcome};
@@ -1279,9 +1279,10 @@ mod tests {
         impl crate::Service for Fields {
             unit_requests!();
         }
-        let versions = crate::service::Versions::of::<Fields>("fields").unwrap();
+        let versions =
+            <crate::service::Typed<Fields> as crate::StateMachine>::versions("fields").unwrap();
         let mut parts = Parts::following(|config| config.service = Arc::new(versions));
-        parts.execution.divergence.set_format(crate::Format::NEWEST);
+        parts.execution.divergence.set_format(Format::NEWEST);
         parts.extend(blanks(1));
         let is_ready = |parts: &mut Parts| {
             let divergence = &mut parts.execution.divergence;
@@ -1299,7 +1300,11 @@ mod tests {
             is_table_hash: false,
             fields: crate::applier::FieldDigest::Skipped,
         };
-        assert!(!parts.execution.share_digest(digest, &[], context!(parts)));
+        assert!(
+            !parts
+                .execution
+                .share_digest(digest, &[], context!(parts, START))
+        );
         assert!(is_ready(&mut parts));
     }
 

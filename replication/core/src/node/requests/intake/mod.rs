@@ -28,6 +28,7 @@ use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, NodeId};
+use crate::in_flight::unordered::Arrival;
 use crate::log::entry::{BUNDLE_DISTANCE_MAX, Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
@@ -35,7 +36,6 @@ use crate::node::context::Context;
 use crate::node::output::status::Queue;
 use crate::node::output::{AdminRequest, Outbox, Output};
 use crate::panics::catch;
-use crate::requests::unordered::Arrival;
 use crate::service::{Class, DESCRIPTOR_LEN_MAX, Rules};
 
 const PACKING_SLOTS: usize = 1024;

@@ -42,6 +42,8 @@ use crate::Format;
 use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
+use crate::in_flight::fetcher::Missing;
+use crate::in_flight::repliers::QUEUE_MIN;
 use crate::log::Log;
 use crate::log::entry::RequestHead;
 use crate::log::settings::Skip;
@@ -58,8 +60,6 @@ use crate::node::replica::Replica;
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
 use crate::node::requests::intake::Intake;
-use crate::requests::fetcher::Missing;
-use crate::requests::repliers::QUEUE_MIN;
 
 /// Also gives a new leader time to hear from its followers.
 const UPGRADE_LOG_INTERVAL: Duration = Duration::from_secs(1);

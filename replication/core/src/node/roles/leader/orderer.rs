@@ -14,6 +14,8 @@ use crate::collections::fair_queue::{FairQueue, Size};
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
+use crate::in_flight::repliers::Repliers;
+use crate::in_flight::unordered::Waiting;
 use crate::message::AppendEntry;
 use crate::node::context::Context;
 use crate::node::output::DisputeRole;
@@ -21,8 +23,6 @@ use crate::node::output::status::Queue;
 use crate::node::requests::bodies::{Bodies, Queued};
 use crate::node::requests::execution::Backlog;
 use crate::node::requests::intake::Intake;
-use crate::requests::repliers::Repliers;
-use crate::requests::unordered::Waiting;
 
 /// Bytes of unapplied requests allowed in the log beyond the remaining quota.
 const QUOTA_OVERSHOOT: u64 = 1 << 20;

@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::{ByteTable, Store};
+use super::Store;
 use crate::restore::{RestoreError, read_array, read_error, read_exactly};
+use crate::service::table::ByteTable;
 use crate::service::table::layers::Totals;
 use crate::service::table::layout::ROWS_CHECKED;
 use crate::session::SnapshotError;

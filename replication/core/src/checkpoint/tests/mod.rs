@@ -19,6 +19,10 @@ use crate::log::entry::Entry;
 use crate::log::tick_entry::TickEntry;
 use crate::panics::catch;
 use crate::service::schema::{Rules, Schema, compare};
+use crate::service::table::{
+    Batch, ByteTable, Engine, EngineFiles, MemoryVersion, MigratingTable, Scan, StoredValue, Table,
+    TableId, TableSize, UNREADABLE, Version, Visit,
+};
 use crate::service::{
     BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed,
 };

@@ -12,10 +12,10 @@ use super::record::{Record, StoredTable};
 use super::saved::{Checkpoint, PieceReader};
 use super::stream::Image;
 use super::view::{Export, ExportStep, View};
-use super::{Batch, ByteTable, EngineFiles, TableId};
 use crate::panics::{catch, lock};
 use crate::service::table::bytewise::WeakTable;
 use crate::service::table::file::{Base, Directory, TableFile};
+use crate::service::table::{Batch, ByteTable, EngineFiles, TableId};
 use crate::snapshot::{SnapshotInfo, SnapshotRequest, SnapshotStoreEvent};
 use crate::storage::StorageError;
 

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::service::audit::{Mistake, audited};
 use crate::service::schema::{Defaults, Rules, Schema, compare};
+use crate::service::table::{Table, copy_state};
 use crate::service::{
     Class, ClientId, Context, Descriptor, Effects, Incompatibility, IntoStateMachine,
     MIGRATION_TIMER, Machine, Message, Migration, QueryContext, Reply, Service, StateMachine,
     Typed, encode,
 };
-use crate::table::{Table, copy_state};
 
 /// Request `n` stores [`Row::of`]`(n)`. Request 0 first replaces the table.
 #[derive(Serialize, Deserialize)]
@@ -524,8 +524,10 @@ fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
     );
     assert_eq!(mistake(|state| state.count += 1, Ok(())), None);
 
-    let mut table = crate::table::MigratingTable::<u8, u8, u16>::new(Table::from_iter([(1, 1)]));
-    let step = |table: &mut crate::table::MigratingTable<_, _, _>, context: &mut Context<'_>| {
+    let mut table =
+        crate::service::table::MigratingTable::<u8, u8, u16>::new(Table::from_iter([(1, 1)]));
+    let step = |table: &mut crate::service::table::MigratingTable<_, _, _>,
+                context: &mut Context<'_>| {
         table.migrate(context);
         Err::<(), _>(())
     };

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::record::{Record, StoredTable};
-use super::{ByteTable, Version};
 use crate::service::table::file::{Base, TableFile};
 use crate::service::table::layers::Layers;
+use crate::service::table::{ByteTable, Version};
 
 /// A checkpoint and its file. Deliberately holds no `Version`, which would stop compactions from
 /// freeing replaced data.

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::service::audit::{Mistake, audited};
+use crate::service::table::Table;
 use crate::service::{Message, Service, StateMachine, Typed};
-use crate::table::Table;
 
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "K: Message + Ord, V: Message")]

@@ -33,11 +33,6 @@ mod transfer;
 mod view;
 mod work;
 
-pub use crate::service::table::{
-    Batch, ByteTable, Engine, EngineFiles, MemoryVersion, MigratingTable, Pairs, Range, Scan,
-    StartsWith, StoredValue, Summary, Table, TableId, TableSize, UNREADABLE, Version, Visit,
-    copy_state,
-};
 pub use store::Store;
 pub use stream::peek_tables;
 pub use transfer::DurableSnapshotStore;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::saved::Checkpoint;
-use super::{Version, stream};
+use super::stream;
+use crate::service::table::Version;
 use crate::service::table::layers::Totals;
 use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};

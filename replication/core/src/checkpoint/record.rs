@@ -6,9 +6,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::pieces::{PieceHash, Pieces};
-use super::{Batch, TableId, TableSize, Version};
 use crate::id::{LogIndex, Term};
 use crate::service::table::layers::Totals;
+use crate::service::table::{Batch, TableId, TableSize, Version};
 use crate::service::{decode, encode};
 use crate::snapshot::{SnapshotInfo, SnapshotRequest};
 use crate::storage::StorageError;
