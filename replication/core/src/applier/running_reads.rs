@@ -71,7 +71,7 @@ pub struct RunningReads(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Nobody holds this lock across a call, so neither thread waits for the other's work.
+    /// This lock is never held across a call, so neither thread waits for the other's work.
     state: Mutex<State>,
     /// Whether the latest read is still running. Only set under the lock, so that it never vouches
     /// for an earlier read.

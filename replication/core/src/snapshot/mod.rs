@@ -7,7 +7,7 @@
 //! | Produce the state | [`crate::applier::Frozen`] |
 //! | Cut it into chunks | [`stream`] |
 //! | Ask a peer for chunks, and check them | `node::snapshots::transfer`, [`reception`] |
-//! | Store it | A [`SnapshotStore`]: in files (`hovercraft-storage`), as `table::transfer`, or in memory |
+//! | Store it | A [`SnapshotStore`]: in files (`hovercraft-storage`), as `checkpoint::transfer`, or in memory |
 //! | Run the store | `snapshot_thread` in the runtime and in the simulator |
 //! | Install it | `node::handlers::stored_state` |
 //!

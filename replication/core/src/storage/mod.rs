@@ -140,7 +140,7 @@ pub struct Stored {
     pub hashes: ConfirmedHashes,
     /// Terms of the entries after the base.
     pub log: Terms,
-    /// The newest intact snapshot and its metadata, filled in by [`crate::checkpoint::load_newest`].
+    /// The newest intact snapshot and its metadata, from [`crate::checkpoint::load_newest`].
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
     /// Newer snapshots that are unreadable.
     pub damaged_snapshots: Vec<SnapshotInfo>,

@@ -831,7 +831,7 @@ impl Snapshots {
                         tracing::warn!(
                             node = %self.config.me.node(), peer = %from.node(),
                             "a member needs a snapshot, but a new build takes none until there is \
-                             a leader. If none is elected, restart this node with its previous build"
+                             a leader. If none is elected, restart this node with its old build"
                         );
                     }
                 }

@@ -13,7 +13,7 @@ const IDLE_SILENCE_TICKS_MIN: u64 = 12;
 /// The same, if a request is waiting for its Append.
 const BUSY_SILENCE_TICKS_MIN: u64 = 7;
 
-/// What a follower has heard from its current leader. Times are in ticks.
+/// A follower's record of the messages from its current leader. Times are in ticks.
 #[derive(Debug)]
 pub(super) struct Following {
     leader: MemberId,

@@ -176,7 +176,7 @@ impl Members {
     }
 }
 
-/// The members that start to leave in order to make room for their next incarnation.
+/// The members that start to leave so that their next incarnation can join.
 fn replaced(before: &Membership, after: &Membership) -> impl Iterator<Item = MemberId> {
     let members = before.members.keys().copied();
     members.filter(|id| after.awaited.contains(&id.node()) && !before.awaited.contains(&id.node()))

@@ -1,4 +1,4 @@
-//! What a leader has heard from its followers in its term.
+//! The followers' reports that a leader has received in its term.
 
 use std::collections::BTreeMap;
 

@@ -62,7 +62,7 @@ pub(super) enum Step {
     Draw,
     /// Sets whether the [`JAMMED`] timer and alarm panic.
     Jam(bool),
-    /// Runs steps in a transaction, and goes on if they fail.
+    /// Runs steps in a transaction, and continues if they fail.
     Attempt(Vec<Self>),
     Fail,
     Panic,
@@ -75,7 +75,7 @@ pub(super) struct Pair {
     pub(super) value: u64,
 }
 
-/// What each step has returned, including those that were rolled back.
+/// The result of each step, including those that were rolled back.
 pub(super) type Results = Vec<Option<u64>>;
 
 #[derive(Debug, Serialize, Deserialize)]
