@@ -1,8 +1,9 @@
 //! Converts a backup of the key-value store from before 0.1.0, when it had eight partitions.
 //!
 //! No service in this build can load such a backup, so we rewrite its bytes. The layouts are those
-//! of `applier/frozen.rs` and `table/stream.rs` in the core, and of `apps/kv`. They are spelled out
-//! here because neither side can change: the result is a backup as 0.1.0 would have written it.
+//! of `applier/frozen.rs` and `checkpoint/stream.rs` in the core, and of `apps/kv`. They are
+//! spelled out here because neither side can change: the result is a backup as 0.1.0 would have
+//! written it.
 //!
 //! The result depends only on the backup, because each machine of a cluster restores on its own.
 

@@ -8,7 +8,7 @@ use system_tests::root;
 /// Most constants are private, so they're read from the source.
 const SOURCES: &str = "\
 Operations per bundle | transport/r2p2 wire/bundle BUNDLE_MAX
-Pending replies per replier | replication/core requests/repliers WORK_MAX
+Pending replies per replier | replication/core in_flight/repliers WORK_MAX
 Operator command size | replication/core admin/command COMMAND_LEN_MAX
 Pending status requests | replication/runtime node/group/status_requests WAITING_MAX
 Configured nodes | replication/config lib NODES_MAX
