@@ -53,9 +53,6 @@ fn a_flawed_build_neither_founds_nor_joins_a_cluster_nor_passes_the_check() {
     let mut nodes = durable_nodes();
     start_all(&mut nodes, "plain");
     run(&nodes, "plain", &["call", "add", "a", "443"]).good();
-    until("format 2 is active", || {
-        nodes.cluster(&["upgrade", "--json"]).json()["active_format"] == 2
-    });
     run(&nodes, "plain", &["call", "add", "b", "1"]).good();
     nodes.cluster(&["wait"]).good();
 

@@ -145,10 +145,6 @@ fn start(program: &str, threads: Threads, is_durable: bool) -> Nodes {
         nodes.start_program(id, command(program), &[]);
     }
     assert_eq!(call(&nodes.config, HANG, &Request::Add).unwrap(), 1);
-    // If a founder's disk is slow, the cluster starts in format 1, which never gives up on a write.
-    until("format 2 is active", || {
-        nodes.cluster(&["upgrade", "--json"]).json()["active_format"] == 2
-    });
     nodes.cluster(&["wait"]).good();
     nodes
 }

@@ -133,6 +133,7 @@ impl Operator<dyn Transport + '_> {
         let mut node_hearing_data = None;
         let mut node_in_memory = None;
         let mut first_service = None;
+        let mut node_by_format = BTreeMap::new();
         let mut has_run = false;
         for (configured, (_, reply)) in nodes.iter().zip(replies) {
             let ConfiguredNode {
@@ -166,6 +167,7 @@ impl Operator<dyn Transport + '_> {
                 if status.durability == "memory" && !may_be_in_memory {
                     node_in_memory.get_or_insert(node);
                 }
+                node_by_format.entry(status.build_format).or_insert(node);
 
                 let (other, name) = first_service.get_or_insert((node, status.service.clone()));
                 if *name != status.service {
@@ -189,6 +191,17 @@ impl Operator<dyn Transport + '_> {
                 "{node} would keep the data only in memory, and lose it when the nodes stop. Set \
                  `data_dir` in the nodes' configuration and restart them, or accept that loss with \
                  durability = \"memory\" in this configuration"
+            )));
+        }
+
+        // The first leader chooses its own format, at which an older build would stop.
+        let mut formats = node_by_format.iter();
+        if let (Some((old, behind)), Some((new, ahead)), None) =
+            (formats.next(), formats.next_back(), node_hearing_data)
+        {
+            return Err(InitError::Mismatch(format!(
+                "{behind} runs a build of format {old}, and {ahead} one of format {new}. Start all \
+                 nodes with the same build"
             )));
         }
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use hovercraft_config::keys::client_number;
 use serde_json::{Value, json};
-use system_tests::{Finished, run, until};
+use system_tests::{Finished, run};
 
 use super::site::{Build, Site};
 use super::take_backup;
@@ -30,9 +30,6 @@ fn only_a_name_that_has_been_used_is_revoked_with_plain_success() {
     write_as(&alice).good();
 
     // The session is closed, and the snapshot replaces the entries that had the key.
-    until("format 2 is active", || {
-        site.nodes.cluster(&["upgrade", "--json"]).json()["active_format"] == 2
-    });
     take_backup(&site);
     restore(&mut site, "archive");
 

@@ -7,10 +7,10 @@ use hovercraft_core::NodeId;
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::backup::{BackupMetadata, latest};
 use hovercraft_core::membership::MemberRole;
-use lab::Scenario;
+use lab::{Scenario, Setup};
 use simulator::swarm::terminal::{Purpose, Terminal};
-use simulator::world::{Launch, request_address};
-use simulator::{Party, World};
+use simulator::world::{Launch, Program, request_address};
+use simulator::{Party, Registers, World};
 
 use crate::common::{MS, SECOND, US};
 
@@ -40,13 +40,15 @@ fn wipe(s: &mut Scenario, id: u16) {
 
 /// Three nodes waiting for `cluster init`.
 fn waiting() -> Scenario {
-    Scenario::cluster(3)
-        .with(|config| {
-            config.node.durable = true;
-            config.waits_for_init = true;
-            config.operators = 1;
-        })
-        .registers()
+    waiting_setup().registers()
+}
+
+fn waiting_setup() -> Setup {
+    Scenario::cluster(3).with(|config| {
+        config.node.durable = true;
+        config.waits_for_init = true;
+        config.operators = 1;
+    })
 }
 
 /// Runs `cluster init` with a configuration that lists the founding members.
@@ -172,6 +174,24 @@ fn init_begins_without_a_minority() {
     s.until("the node runs", |world| has_voters(world, 3));
     assert_eq!(s.node(1).unwrap().me().incarnation().0, 1);
     s.converge();
+}
+
+#[test]
+fn init_refuses_nodes_whose_formats_differ() {
+    let program = || Program::new(Registers::default);
+    let mut s = waiting_setup().of_programs(vec![program(), program().of_previous_release()]);
+    s.node_mut(2).restart_with(1);
+
+    let error = init(&mut s, &[]).unwrap_err().to_string();
+    assert!(
+        error.contains("n2 runs a build of format 1, and n1 one of format 2"),
+        "{error}"
+    );
+    assert!(s.running().is_empty());
+
+    s.node_mut(2).restart_with(0);
+    s.cluster_mut().permit_founding();
+    init(&mut s, &[]).unwrap();
 }
 
 /// The command reaches only the first node before the operator disconnects.

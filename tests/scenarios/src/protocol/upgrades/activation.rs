@@ -662,36 +662,6 @@ fn the_format_changes_without_a_member_that_the_operator_names() {
     assert_eq!(formats(&mut cluster), [2; 3]);
 }
 
-/// Founds a cluster in which n1 and n2 run the next release, and returns its first leader.
-pub(super) fn mixed_founders(seed: u64) -> u16 {
-    let mut config = config_of(seed, 3);
-    config.node.durable = true;
-    let program = || Program::new(|| Sum::default().into_state_machine());
-    let mut world = World::with_builds(config, vec![program().of_previous_release(), program()]);
-    for id in 1..=2 {
-        world.node_mut(id).restart_with(1);
-    }
-
-    let leader = world.elect();
-    assert_eq!(
-        formats(&mut Cluster {
-            world,
-            durable: true,
-            sum: 0
-        }),
-        [1; 3]
-    );
-    leader
-}
-
-#[test]
-fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_builds_can_use() {
-    assert!(
-        (0..4).map(mixed_founders).min() < Some(3),
-        "no leader had the next release"
-    );
-}
-
 /// Founds a cluster of this release, and returns the format of its first settings.
 fn founding_format(seed: u64, is_n3_down: bool) -> u8 {
     let program = Program::new(|| Sum::default().into_state_machine());
@@ -708,9 +678,9 @@ fn founding_format(seed: u64, is_n3_down: bool) -> u8 {
 }
 
 #[test]
-fn a_cluster_starts_in_the_newest_format_unless_a_founder_may_not_know_it() {
+fn a_cluster_starts_in_the_newest_format_even_if_a_founder_is_silent() {
     for seed in 0..3 {
         assert_eq!(founding_format(seed, false), 2);
-        assert_eq!(founding_format(seed, true), 1);
+        assert_eq!(founding_format(seed, true), 2);
     }
 }

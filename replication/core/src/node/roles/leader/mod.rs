@@ -38,7 +38,6 @@ use self::replicator::{Followers, Replicator};
 use self::upgrade::{Offer, Upgrade};
 use self::verdicts::Verdicts;
 use super::election::Election;
-use crate::Format;
 use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
@@ -47,7 +46,6 @@ use crate::in_flight::repliers::QUEUE_MIN;
 use crate::log::Log;
 use crate::log::entry::RequestHead;
 use crate::log::settings::Skip;
-use crate::membership::UNCLAIMED;
 use crate::message::{
     AppendAck, AppendEntry, FailedCalls, ForwardIds, Installed, MemberProgress, ReadIndex,
     ReadQuery,
@@ -63,10 +61,6 @@ use crate::node::requests::intake::Intake;
 
 /// Also gives a new leader time to hear from its followers.
 const UPGRADE_LOG_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a new cluster's leader waits for every founder to report its build. Requests wait too,
-/// so this is no longer than a failover may take.
-const FOUNDERS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a leader with diverged or lost state waits for a follower to get ahead before handing
 /// over anyway.
@@ -806,21 +800,6 @@ impl Leader {
         Upgrade::find(&settings.service, settings.is_upgrade_held, offers)
     }
 
-    /// The newest format that all founders of a new cluster support, or `None` while one of them
-    /// may yet report its build.
-    pub(crate) fn founding_format(&self, now: Instant, raft: &Consensus) -> Option<Format> {
-        let membership = raft.membership();
-        // `cluster init` has left out such a node, whose build is checked when it joins.
-        let is_left_out = |node| {
-            let member = membership.member_of(node);
-            member.is_some_and(|(id, _)| membership.boot_ids.get(&id) == Some(&UNCLAIMED))
-        };
-        let founders = self.followers().offers(now);
-        let offers = founders.filter(|(node, _)| !is_left_out(*node));
-        let has_waited = now.since(self.elected_at) >= FOUNDERS_TIMEOUT;
-        upgrade::common_format(self.offer, offers.map(|(_, offer)| offer), has_waited)
-    }
-
     /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it.
     pub(crate) fn poll_upgrade(
         &mut self,
@@ -953,6 +932,7 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Format;
     use crate::log::settings::Settings;
     use crate::node::context::context;
     use crate::node::fixture::*;

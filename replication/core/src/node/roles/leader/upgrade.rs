@@ -33,29 +33,6 @@ impl Offer {
     }
 }
 
-/// Returns the newest format that `own` and all `others` support, or `None` if a silent member
-/// could still change that. Once the leader `has_waited`, a silent member counts as an old build.
-pub(super) fn common_format(
-    own: Offer,
-    others: impl Iterator<Item = Option<Offer>>,
-    has_waited: bool,
-) -> Option<Format> {
-    let mut format = own.format;
-    let mut is_any_silent = false;
-    for offer in others {
-        match offer {
-            Some(offer) => format = format.min(offer.format),
-            None => is_any_silent = true,
-        }
-    }
-
-    if format <= Format::OLDEST || (is_any_silent && has_waited) {
-        Some(Format::OLDEST)
-    } else {
-        (!is_any_silent).then_some(format)
-    }
-}
-
 /// A pending upgrade. Its `Display` output says what it is waiting for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Upgrade {
