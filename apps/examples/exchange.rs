@@ -1,5 +1,5 @@
-//! An exchange with price-time priority, and the three ways to subscribe to a service: a public feed
-//! of trades, the latest quote of a market, and each trader's private fills.
+//! An exchange with price-time priority, and the three ways to subscribe to a service: a public
+//! feed of trades, the latest quote of a market, and each trader's private fills.
 //!
 //! ```console
 //! $ cargo run --release --example exchange -- up
@@ -36,7 +36,8 @@ struct Exchange {
     last_fill: u64,
 }
 
-/// Open orders by price and id. Bid prices are negated, so the best order sorts first on both sides.
+/// Open orders by price and id. Bid prices are negated, so the best order sorts first on both
+/// sides.
 #[derive(Default, Serialize, Deserialize)]
 struct Book {
     bids: BTreeMap<(i64, u64), Order>,
@@ -157,8 +158,8 @@ impl Exchange {
 }
 
 impl Book {
-    /// Matches an order against the opposite side, and leaves any remainder in the book. Returns the
-    /// parts of the other orders that it has taken.
+    /// Matches an order against the opposite side, and leaves any remainder in the book. Returns
+    /// the parts of the other orders that it has taken.
     fn place(
         &mut self,
         id: u64,

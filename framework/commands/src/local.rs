@@ -120,8 +120,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Restarts node `id` if it is durable and has crashed by itself, as after a stack overflow, and
-    /// returns whether it did. A node that the user has killed stays dead.
+    /// Restarts node `id` if it is durable and has crashed by itself, as after a stack overflow,
+    /// and returns whether it did. A node that the user has killed stays dead.
     pub(crate) fn restart_if_crashed(&mut self, id: u16, status: ExitStatus) -> bool {
         let now = self.clock.now();
         self.crashes.retain(|(_, at)| now.since(*at) < CRASH_WINDOW);

@@ -210,7 +210,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 
     fn create(&self) -> Create<S> {
-        let (new, prepare) = (Arc::clone(&self.new), self.prepare);
+        let new = Arc::clone(&self.new);
+        let prepare = self.prepare;
         Arc::new(move |config| {
             let mut service = new();
             prepare(&mut service, config).map_err(|error| error.to_string())?;

@@ -61,8 +61,8 @@ impl AmbiguousPath {
         self.evidence.symlink_metadata().is_ok()
     }
 
-    /// Returns a warning with the full path to write instead, for a path that [exists](Self::exists)
-    /// only relative to the working directory.
+    /// Returns a warning with the full path to write instead, for a path that
+    /// [exists](Self::exists) only relative to the working directory.
     pub(crate) fn warning(&self) -> Option<String> {
         let full = std::path::absolute(&self.path).ok()?;
         (self.path.is_relative() && self.exists()).then(|| {

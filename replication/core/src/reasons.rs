@@ -69,8 +69,8 @@ pub enum CallErrorKind {
     /// The request was never sent, because the client couldn't open a session in time, or the
     /// replica can't currently serve local reads. Not executed.
     Unavailable,
-    /// The cluster or network was too overloaded to admit the request, or there was no space for its
-    /// idempotency key. Not executed.
+    /// The cluster or network was too overloaded to admit the request, or there was no space for
+    /// its idempotency key. Not executed.
     Overloaded,
     /// Too many requests are already waiting in this process. Not executed.
     QueueFull,

@@ -66,8 +66,8 @@ type CallResult = Result<Bytes, CallError>;
 ///
 /// If calls keep arriving faster than the group answers, the newest are sent first, so that they
 /// are answered quickly. The first call that has waited for half of [`ClientOptions::timeout`]
-/// fails with [`CallErrorKind::Overloaded`], and for the rest of that overload, most waiting calls do
-/// so within 0.5 s. To have a large job wait instead, limit the number of its concurrent calls.
+/// fails with [`CallErrorKind::Overloaded`], and for the rest of that overload, most waiting calls
+/// do so within 0.5 s. To have a large job wait instead, limit the number of its concurrent calls.
 ///
 /// All waiting counts towards the timeout. An operation that was never sent always reports
 /// [`Executed::No`].

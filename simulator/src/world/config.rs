@@ -111,7 +111,8 @@ pub struct WorldConfig {
     pub restores: bool,
     /// The initial [`HostSettings::may_halt`](super::HostSettings::may_halt) of every host.
     pub may_halt: bool,
-    /// Whether all builds act as those of the [previous release](super::Program::of_previous_release).
+    /// Whether all builds act as those of the
+    /// [previous release](super::Program::of_previous_release).
     pub previous_release: bool,
     /// How long leaders let the service's timers be overdue, as a backlog would.
     pub timer_delay: Duration,

@@ -392,7 +392,8 @@ fn recent_seeds_are_clean() {
         18_442_242_661_301_657_692,
         // A fixed build compared its hash before it had the verdict on a call that it had executed.
         18_442_245_381_718_995_111,
-        // An incompatible client's write looked like a read, and its refusal let a later write pass.
+        // An incompatible client's write looked like a read, and its refusal let a later write
+        // pass.
         720_196_553_636,
     ];
     for seed in sample(seeds, 2) {

@@ -1,8 +1,8 @@
 //! Tracks key expiry while expiry notifications are enabled.
 //!
 //! Each server evicts an expired key at a different moment, so a timer gives the notification the
-//! same log index on all replicas. When many keys expire together, the timer and the writes announce
-//! them in batches. A write that reuses a key announces that key's expiry out of turn.
+//! same log index on all replicas. When many keys expire together, the timer and the writes
+//! announce them in batches. A write that reuses a key announces that key's expiry out of turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 

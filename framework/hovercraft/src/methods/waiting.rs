@@ -10,7 +10,8 @@ use crate::{CallError, pause};
 /// [feeds](crate::Feed) that it reads are at their heads. Any other read returns at once.
 ///
 /// Where no node can hold the read, such as behind a gateway, it returns after 100 ms whatever its
-/// result, so a loop around it polls. On a [`Harness`](crate::testing::Harness), it returns at once.
+/// result, so a loop around it polls. On a [`Harness`](crate::testing::Harness), it returns at
+/// once.
 #[derive(Clone, Debug)]
 pub struct Waiting<C>(C);
 

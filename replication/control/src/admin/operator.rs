@@ -75,7 +75,8 @@ impl Operator {
             && self.now() < deadline
             && self.misses_a_founder(&config, without)
         {
-            // The names of new containers can be missing or outdated for as long as DNS caches them.
+            // The names of new containers can be missing or outdated for as long as DNS caches
+            // them.
             config.look_up_again(None);
         }
 

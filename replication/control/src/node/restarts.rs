@@ -11,7 +11,8 @@ use r2p2::Instant;
 const REPAIRS_MAX: usize = 3;
 const REPAIR_WINDOW: Duration = Duration::from_secs(600);
 
-/// A node stops for good once this many of its threads hang, because each holds a copy of the state.
+/// A node stops for good once this many of its threads hang, because each holds a copy of the
+/// state.
 const HUNG_CALLS_MAX: usize = 3;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

@@ -130,7 +130,8 @@ r2p2::counters! {
     retransmissions_unanswered,
     /// Writes that panicked, hung or killed the process.
     writes_failed,
-    /// Timers and session callbacks that panicked, hung or killed the process. They are tried again later.
+    /// Timers and session callbacks that panicked, hung or killed the process. They are tried again
+    /// later.
     callbacks_failed,
     /// Session callbacks that were dropped, because 1,048,576 were waiting for another try.
     callbacks_dropped,

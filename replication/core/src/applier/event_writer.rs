@@ -23,7 +23,8 @@ pub(super) struct EventWriter {
 
 #[derive(Debug)]
 struct Unsent {
-    /// The fields that all events in the packet must share. The rest of its header is the first event's.
+    /// The fields that all events in the packet must share. The rest of its header is the first
+    /// event's.
     envelope: (Address, u16, Option<ClientKey>),
     packet: SharedResponse,
 }

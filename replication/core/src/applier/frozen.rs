@@ -14,8 +14,8 @@
 //! 3. Service state, in blocks prefixed with their length (u32). An empty block ends it, so the
 //!    service can read to EOF and truncation is still detected.
 //!
-//! If the service has [tables](crate::checkpoint), format version 8 and their rows come first, except in
-//! a checkpoint.
+//! If the service has [tables](crate::checkpoint), format version 8 and their rows come first,
+//! except in a checkpoint.
 
 use std::fmt;
 use std::io::{self, Read, Write};

@@ -143,8 +143,13 @@ impl Applier {
             keys,
             changed_at: self.replicated.changed_at(),
         };
-        let (writer, counters) = (&mut self.reply_writer, &mut self.counters);
-        let finished = Reader::Client(read).answer(result, writer, counters, &mut self.calls, send);
+        let finished = Reader::Client(read).answer(
+            result,
+            &mut self.reply_writer,
+            &mut self.counters,
+            &mut self.calls,
+            send,
+        );
         self.reply_writer.swap_reply(&mut reply);
 
         let effect = match finished {

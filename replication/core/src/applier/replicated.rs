@@ -38,8 +38,9 @@ use crate::session::{Admission, Compatibility, Sender, SessionTable};
 
 const PROBES_PER_BATCH_MAX: usize = 256;
 
-/// A callback that always fails leaves one retry per session, and each try costs a verdict. So after
-/// a failed try, all others wait this long. The pause is stored under an id that no client has.
+/// A callback that always fails leaves one retry per session, and each try costs a verdict. So
+/// after a failed try, all others wait this long. The pause is stored under an id that no client
+/// has.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_ID: u64 = 0;
 
@@ -75,8 +76,8 @@ pub(super) struct Replicated {
     seed: Seed,
     sessions: SessionTable,
     effects: Effects,
-    /// The session callbacks that have failed or were deferred. The id is the client's, and the mask
-    /// an index into [`SESSION_CALLBACKS`].
+    /// The session callbacks that have failed or were deferred. The id is the client's, and the
+    /// mask an index into [`SESSION_CALLBACKS`].
     retries: Timers,
     /// Empty between entries, except while halted.
     containment: Containment,
@@ -1134,7 +1135,7 @@ impl Replicated {
             Ok(Some(bytes)) => FieldDigest::Hashed {
                 hash: mix_bytes(&bytes),
                 len: bytes.len(),
-                is_binding: self.settings.service.format() > Format::FIRST,
+                is_binding: self.settings.has_format_2(),
             },
             Ok(None) | Err(_) => FieldDigest::Absent,
         }

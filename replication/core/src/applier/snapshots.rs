@@ -29,8 +29,7 @@ impl Applier {
 
         // Without a disk, only a snapshot can bring the state to a restarted node. A build with a
         // flaw must then write whatever still decodes, or its cluster could never replace it.
-        let is_lenient =
-            self.store().is_none() && self.settings().service.format() == Format::FIRST;
+        let is_lenient = self.store().is_none() && !self.settings().has_format_2();
         let _rules = is_lenient.then(|| Rules::enter(Format::FIRST));
         self.replicated.freeze(StoreVersion {
             growth: self.table_growth,

@@ -48,7 +48,8 @@ fn follow(estimate: Option<Duration>, delay: Duration) -> Duration {
 mod tests {
     use super::*;
 
-    /// Returns the estimate in milliseconds after runs of (count, milliseconds, is the queue short).
+    /// Returns the estimate in milliseconds after runs of (count, milliseconds, is the queue
+    /// short).
     fn after(runs: &[(usize, u64, bool)]) -> u128 {
         let mut usual = UsualDelay::default();
         for &(count, millis, is_queue_short) in runs {

@@ -134,20 +134,15 @@ impl Settings {
         self.cluster.is_complete() && self.service_version() > 0
     }
 
-    /// Whether all members make an ordered write wait for its predecessor.
-    pub(crate) fn keeps_order(&self) -> bool {
+    /// Whether every member follows the rules of format 2, such as those for ordered writes.
+    pub(crate) fn has_format_2(&self) -> bool {
         self.service.format() > Format::FIRST
     }
 
     /// The *after* extension of the replies to openings and updates, from which a session learns
     /// that it may use that extension itself.
     pub(crate) fn order_signal(&self) -> Option<u16> {
-        self.keeps_order().then_some(0)
-    }
-
-    /// Whether all members understand [`ReadQuery::awaits_commits`](crate::message::ReadQuery).
-    pub(crate) fn can_await_commits(&self) -> bool {
-        self.service.format() > Format::FIRST
+        self.has_format_2().then_some(0)
     }
 
     /// The active version, or 0 until an entry sets it.
@@ -159,7 +154,7 @@ impl Settings {
     /// The space for idempotency keys and their replies in bytes, or `None` in format 1, which has
     /// fixed limits instead.
     pub fn key_budget(&self) -> Option<NonZeroU64> {
-        if self.service.format() < Format::SECOND {
+        if !self.has_format_2() {
             return None;
         }
         Some(self.keys.bytes())
@@ -343,7 +338,7 @@ impl Settings {
             return Err(SettingError::Fixed { name });
         }
         // A build of format 1 would drop the field, and so hash other settings than its peers.
-        if next.keys.explicit != 0 && self.service.format() < Format::SECOND {
+        if next.keys.explicit != 0 && !self.has_format_2() {
             return Err(SettingError::NeedsUpgrade { name });
         }
         if !(min..=max).contains(&value) {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Descriptor;
 use super::codec::{Fault, NESTING_MAX};
+use crate::Format;
 use crate::reasons::{
     KEY_REUSED, KEYS_FULL, LOST_IN_UPGRADE, OVER_QUOTA, READ_ONLY_KEY, REPLY_TOO_LARGE, SKIPPED,
     WRITE_FAILED, WRITE_PRESUMED_FAILED,
@@ -89,6 +90,14 @@ impl ErrorCode {
     /// that every copy of the text is cut at the same place.
     pub(super) fn to_cached(&self, limit: usize) -> Vec<u8> {
         postcard::to_vec(&(MARK, self, limit)).expect("a code has no field that can fail")
+    }
+
+    /// Returns what replicas cache in `format` if no limit applies.
+    pub(super) fn to_cached_whole(&self, format: Format) -> Vec<u8> {
+        match format {
+            Format::FIRST => self.to_string().into_bytes(),
+            _ => self.to_cached(usize::MAX),
+        }
     }
 
     /// Undoes [`to_cached`](Self::to_cached). Returns `None` for an error that is cached as text.

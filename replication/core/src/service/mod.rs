@@ -199,7 +199,8 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Whether the write or callback that has just panicked was undone, so that the state is usable.
+    /// Whether the write or callback that has just panicked was undone, so that the state is
+    /// usable.
     #[doc(hidden)]
     fn has_rolled_back(&self) -> bool {
         false
@@ -365,8 +366,9 @@ pub trait StateMachine: Send + 'static {
     /// the service keeps running.
     ///
     /// The default calls [`snapshot`](Self::snapshot), which blocks requests until it returns. That
-    /// is fine if most of your data is in [tables](crate::service::table::ByteTable). For other large state,
-    /// return a copy-on-write view, and override [`restore_from`](Self::restore_from) as well.
+    /// is fine if most of your data is in [tables](crate::service::table::ByteTable). For other
+    /// large state, return a copy-on-write view, and override [`restore_from`](Self::restore_from)
+    /// as well.
     fn view(&self) -> Box<dyn SnapshotView> {
         Box::new(self.snapshot())
     }
@@ -437,8 +439,8 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Encodes the plain fields of a [`Service`] in the active version's layout, for comparison with
-    /// other replicas. Returns `None` if the service hashes its own state.
+    /// Encodes the plain fields of a [`Service`] in the active version's layout, for comparison
+    /// with other replicas. Returns `None` if the service hashes its own state.
     #[doc(hidden)]
     fn plain_fields(&self) -> Option<Vec<u8>> {
         None

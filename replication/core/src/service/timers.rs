@@ -35,7 +35,8 @@ pub(super) fn retry_delay(overdue: Duration) -> Duration {
     overdue.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)
 }
 
-/// The reserved id of the timer that drives a [`MigratingTable`](crate::service::table::MigratingTable).
+/// The reserved id of the timer that drives a
+/// [`MigratingTable`](crate::service::table::MigratingTable).
 ///
 /// A service can't set or cancel this timer, so its own ids never collide with it.
 pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");

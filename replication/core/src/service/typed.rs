@@ -37,8 +37,8 @@ use super::{
 /// - Each call should return within a few milliseconds, because it blocks all other requests.
 ///   Implement [`read_view`](Self::read_view) for slower reads, and
 ///   [`ParallelService`](super::ParallelService) for slower writes.
-/// - Keep more than a few megabytes of state in [tables](crate::service::table::Table), which may be larger
-///   than memory.
+/// - Keep more than a few megabytes of state in [tables](crate::service::table::Table), which may
+///   be larger than memory.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// The type of client requests.
     type Request: Message;
@@ -138,8 +138,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     ///
     /// The view must give the same reply to `request` as `self` does now, but may leave out the
     /// fields that the request doesn't use. Other requests wait for this call, so keep it cheap:
-    /// use [`Table::read_view`](crate::service::table::Table::read_view) for tables, and an `Arc` or a
-    /// persistent collection for other large data.
+    /// use [`Table::read_view`](crate::service::table::Table::read_view) for tables, and an `Arc`
+    /// or a persistent collection for other large data.
     ///
     /// Views aren't stored or replicated, so you can add or change this method in a rolling
     /// restart, without a new [`VERSION`](Self::VERSION).
@@ -174,10 +174,10 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     /// Prefetches the table keys that `request` will read or write.
     ///
-    /// Call [`Table::prefetch`](crate::service::table::Table::prefetch) for each key, so that it is loaded
-    /// in the background while earlier requests execute. This must have no other effect, because a
-    /// node only calls it while table reads are waiting for the disk, and possibly before earlier
-    /// requests have run.
+    /// Call [`Table::prefetch`](crate::service::table::Table::prefetch) for each key, so that it is
+    /// loaded in the background while earlier requests execute. This must have no other effect,
+    /// because a node only calls it while table reads are waiting for the disk, and possibly before
+    /// earlier requests have run.
     ///
     /// # Panics
     /// A panic only ends this call, and is counted in `applier.prefetches_panicked`.

@@ -40,8 +40,8 @@ impl SnapshotInfo {
         }
     }
 
-    /// Whether this is a checkpoint in the local [`Store`](crate::checkpoint::Store), which peers can't
-    /// fetch.
+    /// Whether this is a checkpoint in the local [`Store`](crate::checkpoint::Store), which peers
+    /// can't fetch.
     pub fn is_checkpoint(&self) -> bool {
         self.id == 0
     }

@@ -29,9 +29,9 @@ use super::servers::{self, Scratch, at, exchange, free_ports, wait_until};
 
 /// Compare the key-value store with Redis, at equal pipeline depth and with equal CPU quotas.
 ///
-/// Every server process gets the same share of a core, like a small machine of its own. With `sync`,
-/// Redis syncs its append-only file before it replies. Needs redis-server, and root unless you pass
-/// --cpu none.
+/// Every server process gets the same share of a core, like a small machine of its own. With
+/// `sync`, Redis syncs its append-only file before it replies. Needs redis-server, and root unless
+/// you pass --cpu none.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  hovercraft bench against-redis\n  hovercraft bench against-redis \

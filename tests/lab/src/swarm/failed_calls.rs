@@ -1,9 +1,9 @@
-//! A phase in which calls of the service panic, hang or kill their process, while nodes are elected,
-//! cut off, restarted and given a fixed build. See docs/internals/protocol/panics.md.
+//! A phase in which calls of the service panic, hang or kill their process, while nodes are
+//! elected, cut off, restarted and given a fixed build. See docs/internals/protocol/panics.md.
 //!
 //! No node may ever show a write that the cluster has dropped, and the replicas must end up with
-//! every write that one of them has shown. They must get there without an operator, except in format
-//! 1, and if a node has given up a write that it had finished earlier.
+//! every write that one of them has shown. They must get there without an operator, except in
+//! format 1, and if a node has given up a write that it had finished earlier.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

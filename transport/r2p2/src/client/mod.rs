@@ -79,9 +79,9 @@ use session::{Current, Sessions, UpdateKind};
 /// # Overload
 ///
 /// While the servers or the network have a standing queue, the client holds operations back and
-/// lets small ones overtake large ones (docs/internals/protocol/flow-control.md). Held operations are
-/// sent in order, unless their number keeps growing although the servers answer. The newest is then
-/// sent first. An operation that is held for half of `timeout` fails with
+/// lets small ones overtake large ones (docs/internals/protocol/flow-control.md). Held operations
+/// are sent in order, unless their number keeps growing although the servers answer. The newest is
+/// then sent first. An operation that is held for half of `timeout` fails with
 /// [`NotExecuted::Overloaded`], and for the rest of that overload, most others do within 0.5 s.
 /// Session updates and admin requests are never held. Large replies are pulled only as fast as the
 /// network allows.

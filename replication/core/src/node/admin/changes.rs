@@ -799,7 +799,7 @@ impl ChangePlanner<'_> {
         self.check_no_follower_executed(leader, index)?;
 
         let skip = required_skip.unwrap_or(Skip::operation(position));
-        if log.settings_at(index - 1).service.format() >= Format::SECOND {
+        if log.settings_at(index - 1).has_format_2() {
             // Our own failures include those that were decided before.
             let calls = required_skip.unwrap_or(existing_skip.union(skip));
             let next = log.settings();

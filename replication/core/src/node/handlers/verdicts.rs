@@ -1,7 +1,6 @@
 //! Agrees on the calls that have failed (docs/internals/protocol/panics.md).
 
 use super::commands::try_change;
-use crate::Format;
 use crate::id::{LogIndex, MemberId};
 use crate::log::settings::Settings;
 use crate::message::{Execution, ExecutionReport, Message};
@@ -11,7 +10,7 @@ use crate::node::parts::Parts;
 /// Tells the leader about a halt, a divergence or our build. Repeated on every tick.
 pub(crate) fn report(parts: &mut Parts) {
     let raft = parts.replica.raft();
-    if raft.settings().service.format() < Format::SECOND || parts.out.is_stopped() {
+    if !raft.settings().has_format_2() || parts.out.is_stopped() {
         return;
     }
     let report = parts.execution.report(raft);
@@ -53,7 +52,7 @@ pub(super) fn handle_report(parts: &mut Parts, from: MemberId, report: Execution
     let Some(leader) = &mut parts.leader else {
         return;
     };
-    if raft.settings().service.format() < Format::SECOND {
+    if !raft.settings().has_format_2() {
         return;
     }
     // Our own report may be a tick old, and we may have resumed since.

@@ -145,8 +145,8 @@ pub struct StatusReport {
     /// Index from which the replicas differ, if no state has a majority.
     #[prost(uint64, optional, tag = "71")]
     pub disputed_at: Option<u64>,
-    /// Index at which this replica's plain fields differ from another's. Only set in format 1, where
-    /// the difference has no effect other than delaying the switch to format 2.
+    /// Index at which this replica's plain fields differ from another's. Only set in format 1,
+    /// where the difference has no effect other than delaying the switch to format 2.
     #[prost(uint64, optional, tag = "190")]
     pub fields_differ_at: Option<u64>,
     /// Last index at which a majority had the same state as this replica.

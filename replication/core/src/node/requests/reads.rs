@@ -398,7 +398,7 @@ impl Reads {
 
         // The reply will answer the earlier queries too.
         let shared = self.unanswered_shared_query();
-        let awaits_commits = shared.is_some() && cx.raft.settings().can_await_commits();
+        let awaits_commits = shared.is_some() && cx.raft.settings().has_format_2();
         let needs_entry =
             shared.is_some_and(|it| it.needs_entry) | std::mem::take(&mut self.needs_entry);
         let any_needs_entry =

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use crate::Format;
 use crate::applier::{MethodTag, ReadName, RunningReads};
 use crate::consensus::Consensus;
 use crate::id::MemberId;
@@ -15,7 +14,8 @@ use crate::node::context::Context;
 
 /// The peers must know before an application with a short timeout has retried the read.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
-/// The same for a method in which a peer is stuck already, so that a quick retry finds no free node.
+/// The same for a method in which a peer is stuck already, so that a quick retry finds no free
+/// node.
 const STUCK_TOO_AFTER: Duration = Duration::from_millis(20);
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How long a peer's message counts, which allows for a few lost ones.
@@ -203,7 +203,7 @@ impl StuckReads {
 
 /// Members of release 0.1 don't know the message.
 fn can_send(raft: &Consensus) -> bool {
-    raft.term() > 0 && raft.log().settings().service.format() >= Format::SECOND
+    raft.term() > 0 && raft.log().settings().has_format_2()
 }
 
 #[cfg(test)]

@@ -22,7 +22,6 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
 use r2p2::{Address, Digest, Instant};
 
-use crate::Format;
 use crate::id::{ClusterId, LogIndex, Term};
 use crate::in_flight::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
 use crate::log::Log;
@@ -157,7 +156,7 @@ impl Meta {
     pub fn emit(&self) -> Bytes {
         let membership = self.membership.emit();
         let mut settings = self.settings.emit().to_vec();
-        if self.settings.service.format() >= Format::SECOND {
+        if self.settings.has_format_2() {
             let keys = self.used_keys.to_vec();
             settings.extend(UsedKeysField { keys }.encode_to_vec());
         }
@@ -307,6 +306,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::Format;
     use crate::backup::Restored;
     use crate::id::{Incarnation, MemberId, NodeId};
     use crate::membership::Addresses;

@@ -405,7 +405,8 @@ impl Snapshots {
             .apply(Work::Snapshot(SnapshotRequest { index, term, meta }));
     }
 
-    /// Keeps a copy of a state that the leader's is about to replace. It may have been the right one.
+    /// Keeps a copy of a state that the leader's is about to replace. It may have been the right
+    /// one.
     pub(super) fn set_aside(&self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let (index, log) = (execution.dispatched(), cx.raft.log());
         let can_describe = index + 1 >= log.first() && !log.precedes_version(index);

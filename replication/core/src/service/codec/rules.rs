@@ -2,8 +2,8 @@
 //!
 //! Format 2 refuses rows and requests that format 1 accepted, and stores NaN differently. An entry
 //! must have the same effect whenever it is replayed, so it follows the format that was active at
-//! the time. The format is thread-local because [`Table::put`](crate::service::table::Table::put) and
-//! [`encode`](super::encode) take no context.
+//! the time. The format is thread-local because [`Table::put`](crate::service::table::Table::put)
+//! and [`encode`](super::encode) take no context.
 
 use std::cell::Cell;
 

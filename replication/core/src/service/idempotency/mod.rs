@@ -178,16 +178,18 @@ impl IdempotencyKeys {
 
     /// Stores the reply to a write that was [admitted](Self::admit).
     pub(super) fn record(&mut self, context: &QueryContext, write: &KeyedWrite<'_>, reply: &Reply) {
-        let mut too_long;
-        let mut reply = reply;
-        if reply.overflowed() {
-            too_long = Reply::new(usize::from(u16::MAX));
-            too_long.answer_with(&ErrorCode::ReplyWasTooLong);
-            reply = &too_long;
-        }
-        let reply = StoredReply {
-            is_error: reply.failed(),
-            bytes: reply.cached(context.format()),
+        let too_long;
+        let reply = if reply.overflowed() {
+            too_long = ErrorCode::ReplyWasTooLong.to_cached_whole(context.format());
+            StoredReply {
+                is_error: true,
+                bytes: &too_long,
+            }
+        } else {
+            StoredReply {
+                is_error: reply.failed(),
+                bytes: reply.cached(context.format()),
+            }
         };
 
         let now = context.now();

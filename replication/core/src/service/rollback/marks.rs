@@ -15,7 +15,8 @@ use super::Image;
 use crate::service::table::{ByteTable, MigratingTable, Table};
 use crate::service::{Alarms, Message};
 
-/// Saving an entry of this size costs about as much as the rest of a write, so it's always worth it.
+/// Saving an entry of this size costs about as much as the rest of a write, so it's always worth
+/// it.
 const FREE_BYTES: usize = 256;
 
 const IS_TOUCHED: u8 = 1;

@@ -192,7 +192,8 @@ impl Rollback {
                     })
                 }
                 Ok(Outcome::Done | Outcome::Unrestored(_)) => {
-                    // Repeating this call would take the same detours, so the journal can't have it.
+                    // Repeating this call would take the same detours, so the journal can't have
+                    // it.
                     drop(undo_log);
                     self.discard_base();
                     return;

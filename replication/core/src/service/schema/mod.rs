@@ -291,7 +291,7 @@ impl Schema {
         }
     }
 
-    /// Returns whether the type contains a [table](crate::checkpoint).
+    /// Returns whether the type contains a [table](super::table).
     pub fn has_tables(&self) -> bool {
         self.shapes.iter().any(Shape::is_table)
     }

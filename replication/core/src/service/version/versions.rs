@@ -263,12 +263,14 @@ impl Versions {
     /// writes use a hash map.
     ///
     /// Such a *flawed* build may not found a cluster, or run in format 2. It does run in a cluster
-    /// of format 1, whose nodes may have had the flaw all along, and hold the only copy of the data.
+    /// of format 1, whose nodes may have had the flaw all along, and hold the only copy of the
+    /// data.
     pub fn check_flawless(&self) -> Result<(), Incompatibility> {
         self.check_flaw_of(self.version())
     }
 
-    /// For tests, whose clusters are always new: fails like [`check_flawless`](Self::check_flawless).
+    /// For tests, whose clusters are always new: fails like
+    /// [`check_flawless`](Self::check_flawless).
     pub fn into_flawless(self) -> Result<Self, String> {
         self.check_flawless().map_err(|flaw| flaw.to_string())?;
         Ok(self)

@@ -258,8 +258,8 @@ impl SnapshotStoreHandle {
         }
     }
 
-    /// Saves a copy of the state for the operator. The snapshot that replaces the state is stored by
-    /// the same thread, so it comes later.
+    /// Saves a copy of the state for the operator. The snapshot that replaces the state is stored
+    /// by the same thread, so it comes later.
     pub(super) fn set_aside(&self, wanted: &SnapshotRequest, applier: &Applier) {
         if let Some(path) = &self.disputed_state
             && applier.halted().is_none()

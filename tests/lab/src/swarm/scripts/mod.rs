@@ -237,7 +237,8 @@ impl Phase<'_> {
     fn await_news(&mut self) -> Waited {
         self.call(&[])?;
         let key = self.world.rng().random_range(0..KEYS);
-        let (old_row, old_alarm) = (self.model.row(key), self.model.alarm(key));
+        let old_row = self.model.row(key);
+        let old_alarm = self.model.alarm(key);
         let expires = self.world.chance(0.5);
         let deadline = self.model.time().now + if expires { 50 * MS } else { STALL_LIMIT };
 

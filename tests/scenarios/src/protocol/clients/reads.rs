@@ -82,8 +82,9 @@ fn a_hundred_thousand_reads_need_no_write() {
     assert_eq!(s.total(|counters| counters.direct_reads_dropped_full), 0);
 }
 
-/// Each round's confirmation starts the next round, and each read index triggers the follower's next
-/// query. The endless exchange checker, which allows 76 datagrams here, must accept both chains.
+/// Each round's confirmation starts the next round, and each read index triggers the follower's
+/// next query. The endless exchange checker, which allows 76 datagrams here, must accept both
+/// chains.
 #[test]
 fn a_steady_stream_of_reads_is_no_endless_exchange() {
     let setup = cluster(3).with(|config| {

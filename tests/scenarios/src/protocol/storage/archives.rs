@@ -117,8 +117,8 @@ fn a_restore_from_before_a_bad_write_starts_another_history_under_the_running_ar
     c.replay_every_entry();
 }
 
-/// The restored node leads the same term as before, but its log ends far short of the entry that the
-/// backup is waiting for.
+/// The restored node leads the same term as before, but its log ends far short of the entry that
+/// the backup is waiting for.
 #[test]
 fn a_backup_stops_waiting_for_its_entry_when_a_restore_replaces_the_cluster() {
     let mut c = Cluster::archived(durable);

@@ -9,10 +9,10 @@
 //! the quorum runs a different build, the diverged node may hold the last correct state. Its repair
 //! is then *held* until an operator decides, or until a quorum runs the same build.
 //!
-//! If no hash has a quorum, the replicas are in a *dispute*, and only the leader answers. Once every
-//! voter has reported, and all run the same build, the followers *adopt* the leader's state: they
-//! count as diverged if their hash differs from its hash. In other cases, an operator can tell them
-//! to *defer* to the leader, which has the same effect.
+//! If no hash has a quorum, the replicas are in a *dispute*, and only the leader answers. Once
+//! every voter has reported, and all run the same build, the followers *adopt* the leader's state:
+//! they count as diverged if their hash differs from its hash. In other cases, an operator can tell
+//! them to *defer* to the leader, which has the same effect.
 //!
 //! The hashes of a service's plain fields are compared in the same way, but as a [`Series`] of
 //! their own, because a large state has them at only a few indexes.

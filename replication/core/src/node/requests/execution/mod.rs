@@ -33,7 +33,6 @@ use self::lag::Lag;
 use self::queued_reads::QueuedReads;
 use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
-use crate::Format;
 use crate::applier::digests::StateDigest;
 use crate::applier::{Committed, Halt, Part, Unavailable, Work};
 use crate::config::{Mode, NodeConfig};
@@ -779,7 +778,7 @@ impl Execution {
         }
 
         guard!("skip-of-executed-entry");
-        if log.settings_at(executed - 1).service.format() >= Format::SECOND {
+        if log.settings_at(executed - 1).has_format_2() {
             // None of our snapshots is as new as the verdict.
             self.divergence.abandon_state(executed, index, cx);
         } else {
@@ -1098,6 +1097,7 @@ fn stop_if_incompatible(compatibility: Result<(), Incompatibility>, out: &mut Ou
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Format;
     use crate::applier::Cause;
     use crate::config::BuildInfo;
     use crate::log::tick_entry::TickEntry;

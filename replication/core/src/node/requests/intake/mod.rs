@@ -344,7 +344,7 @@ impl Intake {
         // Nodes of the first format would misread such an entry. If we merely lag behind the
         // switch, the client retransmits.
         let keeps_order =
-            || self.config.mode == Mode::Unreplicated || cx.raft.settings().keeps_order();
+            || self.config.mode == Mode::Unreplicated || cx.raft.settings().has_format_2();
         if head.after != 0 && !(head.has_valid_order() && keeps_order()) {
             cx.counters().requests_refused_invalid_session += 1;
             self.forwarders.finished(&head);
