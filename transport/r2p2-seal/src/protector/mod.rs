@@ -381,9 +381,13 @@ impl PacketProtector {
         // The cluster's own key never expires.
         if packet[2] >> 4 == MessageType::Event as u8 && key_number != ClientKey::OWNER {
             let (session, event_number) = session_of(packet)?;
-            // A probe holds no event, and makes a client that we don't know show us its key.
+            // A probe holds no event, and makes a client that we don't know show its key.
             let is_probe = event_number == 0;
+            // A label marks the answer to a SACK. Its key has just been checked, but by a follower
+            // if this node doesn't hear the client.
+            let is_requested = Packet::new_checked(packet).ok()?.rid() != 0;
             if !is_probe
+                && !is_requested
                 && !self
                     .recipients
                     .is_entitled(batch.now, key_number, session, to)

@@ -23,6 +23,14 @@ fn send(client: &mut PacketProtector, node: &mut PacketProtector, session: u64) 
 
 /// Whether `node` sends the event `number`, which is 0 for a probe.
 fn sends(node: &mut PacketProtector, now: WallTime, key: u64, session: u64, number: u64) -> bool {
+    seals(node, now, &event(key, session, number, 0))
+}
+
+fn seals(node: &mut PacketProtector, now: WallTime, event: &[u8]) -> bool {
+    node.seal(at(now), REQUESTS, CLIENT, event, false).is_some()
+}
+
+fn event(key: u64, session: u64, number: u64, label: u16) -> Bytes {
     let extensions = Extensions {
         session: Some(Session {
             client: session,
@@ -32,9 +40,13 @@ fn sends(node: &mut PacketProtector, now: WallTime, key: u64, session: u64, numb
         key: ClientKey::of_reply(key, 1),
         ..Extensions::default()
     };
-    let event = packet(MessageType::Event, extensions, b"news");
-    node.seal(at(now), REQUESTS, CLIENT, &event, false)
-        .is_some()
+    let head = MessageHead {
+        kind: MessageType::Event,
+        policy: Policy::Fixed,
+        rid: label,
+        extensions,
+    };
+    head.packets(b"news", 1472).unwrap().remove(0)
 }
 
 #[test]
@@ -67,10 +79,11 @@ fn a_renewed_key_extends_only_the_sessions_that_use_it() {
 }
 
 #[test]
-fn a_restarted_node_sends_only_probes_until_it_has_seen_the_key() {
+fn a_node_that_has_not_seen_the_key_sends_only_probes_and_requested_events() {
     let mut node = node(1, 1, START);
     assert!(!sends(&mut node, NOW, ALICE, 7, 1));
     assert!(sends(&mut node, NOW, ALICE, 7, 0));
+    assert!(seals(&mut node, NOW, &event(ALICE, 7, 1, 0x8001)));
     assert!(sends(&mut node, NOW, ClientKey::OWNER, 8, 1));
 
     send(&mut client(ALICE), &mut node, 7);

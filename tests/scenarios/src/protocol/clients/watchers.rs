@@ -76,6 +76,10 @@ struct Watch {
 
 impl Watch {
     fn new(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Self {
+        Self::in_world(Self::world(seed, change))
+    }
+
+    fn world(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> World {
         let mut config = WorldConfig::new(seed, 3);
         config.clients = 2;
         config.node.timing = Timing {
@@ -86,6 +90,10 @@ impl Watch {
 
         let mut world = World::new(config, Typed::<Feed>::default);
         world.elect();
+        world
+    }
+
+    fn in_world(mut world: World) -> Self {
         for (client, request) in [(WATCHER, Request::Watch), (WRITER, Request::Publish(0, 0))] {
             world
                 .client_mut(client)
@@ -272,21 +280,24 @@ fn a_watcher_misses_nothing_when_a_node_dies() {
     }
 }
 
+/// With seals, this leader has never seen the watcher's key.
 #[test]
 fn a_deaf_leader_gets_sacks_from_its_followers() {
-    let mut watch = Watch::new(8, |_| ());
-    let leader = watch.world.elect();
-    watch
-        .world
-        .network_mut()
-        .block(Party::Client(WATCHER), Party::Node(leader));
-    watch.lose(0.05);
-    watch.publish(100, 3, 20);
-    watch.finish_complete();
-    assert!(
-        watch.count(|applier| applier.messages_retransmitted) > 0
-            && watch.world.leader() == Some(leader)
-    );
+    for seals in [false, true] {
+        let mut world = Watch::world(8, |config| config.seals = seals);
+        let leader = world.elect();
+        world
+            .network_mut()
+            .block(Party::Client(WATCHER), Party::Node(leader));
+        let mut watch = Watch::in_world(world);
+        watch.lose(0.05);
+        watch.publish(100, 3, 20);
+        watch.finish_complete();
+        assert!(
+            watch.count(|applier| applier.messages_retransmitted) > 0
+                && watch.world.leader() == Some(leader)
+        );
+    }
 }
 
 /// The leader hears the watcher, but not the writer. See
