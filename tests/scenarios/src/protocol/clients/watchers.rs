@@ -290,13 +290,11 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
             .network_mut()
             .block(Party::Client(WATCHER), Party::Node(leader));
         let mut watch = Watch::in_world(world);
-        watch.lose(0.05);
+        watch.lose(0.2);
         watch.publish(100, 3, 20);
         watch.finish_complete();
-        assert!(
-            watch.count(|applier| applier.messages_retransmitted) > 0
-                && watch.world.leader() == Some(leader)
-        );
+        assert_eq!(watch.world.leader(), Some(leader), "seals: {seals}");
+        assert!(watch.count(|applier| applier.messages_retransmitted) > 0);
     }
 }
 

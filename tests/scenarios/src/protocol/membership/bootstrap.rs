@@ -180,7 +180,11 @@ fn init_begins_without_a_minority() {
 fn init_refuses_nodes_whose_formats_differ() {
     let program = || Program::new(Registers::default);
     let mut s = waiting_setup().of_programs(vec![program(), program().of_previous_release()]);
-    s.node_mut(2).restart_with(1);
+    let install = |s: &mut Scenario, program| {
+        s.host_mut(2).settings_mut().program = program;
+        restart(s, 2);
+    };
+    install(&mut s, 1);
 
     let error = init(&mut s, &[]).unwrap_err().to_string();
     assert!(
@@ -189,7 +193,7 @@ fn init_refuses_nodes_whose_formats_differ() {
     );
     assert!(s.running().is_empty());
 
-    s.node_mut(2).restart_with(0);
+    install(&mut s, 0);
     s.cluster_mut().permit_founding();
     init(&mut s, &[]).unwrap();
 }
