@@ -724,11 +724,8 @@ impl Replicated {
         }
         self.clock.correct(entry_context.time, zero, goes_back);
 
-        let timers = &mut self.effects.timers;
-        match self.service.partitions() {
-            Some(partitions) => partitions.wake_alarms(entry_context.time, timers),
-            None => timers.wake_alarms(entry_context.time),
-        }
+        let context = self.context(self.last_number() + 1, entry_context.time, Caller::NONE);
+        self.service.wake_alarms(&context, &mut self.effects.timers);
     }
 
     /// Switches tokens and seeds if `settings` start a new timeline. Must run before the entry's

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{
     Class, ClientId, Context, Descriptor, KeyUsage, MethodTable, Metrics, Partitions, QueryContext,
-    Reply, Rules, SessionEnd, ShortRead, SnapshotView, StateMachine, Versions, ViewOffer,
+    Reply, Rules, SessionEnd, ShortRead, SnapshotView, StateMachine, Timers, Versions, ViewOffer,
 };
 use crate::service::data::{Data, Detail};
 use crate::service::table::Summary;
@@ -116,6 +116,10 @@ pub trait Machine: Any + Send {
 
     /// See [`StateMachine::partitions`].
     fn partitions(&mut self) -> Option<&mut dyn Partitions>;
+
+    /// Makes the alarms look at the time of day, which has just been corrected. `context` has the
+    /// index of the next call.
+    fn wake_alarms(&mut self, context: &QueryContext, timers: &mut Timers);
 }
 
 /// Returns whether a [classifier](Machine::classifier) considers `request` a read in `version`. A
@@ -292,5 +296,12 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         self.0.partitions()
+    }
+
+    fn wake_alarms(&mut self, context: &QueryContext, timers: &mut Timers) {
+        match self.0.partitions() {
+            Some(partitions) => partitions.wake_alarms(context.now, timers),
+            None => timers.wake_alarms(context.now),
+        }
     }
 }

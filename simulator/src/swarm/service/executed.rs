@@ -178,6 +178,9 @@ pub struct Executed {
     /// Keyed by the last index that each read could see.
     pub(crate) reads: BTreeMap<LogIndex, Vec<Record>>,
     pub(crate) states: BTreeMap<CallPosition, State>,
+    /// Corrections of the clock, which wake alarms. Keyed by the position that the next call could
+    /// have.
+    pub(super) corrections: BTreeMap<CallPosition, QueryContext>,
     /// The first state seen right after the version change, and its replica.
     migrated: Option<(Bytes, Replica)>,
     pub(crate) upgrade: Option<QueryContext>,
@@ -210,6 +213,13 @@ impl ReplicaCursor {
         }
     }
 
+    fn next_position(&self, index: LogIndex) -> CallPosition {
+        match self.last {
+            Some((last, number)) if last == index => (index, number + 1),
+            _ => (index, 0),
+        }
+    }
+
     pub(super) fn mark_restored(&mut self) {
         self.replica.is_restored = true;
         self.last = None;
@@ -229,6 +239,14 @@ impl Executed {
         )
     }
 
+    /// Of several corrections between two calls, only the first can wake an alarm.
+    pub(super) fn record_correction(&mut self, progress: &ReplicaCursor, context: &QueryContext) {
+        if !progress.has_other_log {
+            let position = progress.next_position(context.index());
+            self.corrections.entry(position).or_insert(*context);
+        }
+    }
+
     /// Records a call, or compares it with the first replica's execution. Returns whether this
     /// replica is the first.
     pub(super) fn record_call(
@@ -242,10 +260,7 @@ impl Executed {
         let replica = progress.replica;
 
         self.track_request(call, done);
-        let position = match progress.last {
-            Some((last, number)) if last == index => (index, number + 1),
-            _ => (index, 0),
-        };
+        let position = progress.next_position(index);
         // This must be the call that the other replicas made next.
         let next = progress
             .last

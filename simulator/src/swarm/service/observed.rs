@@ -17,7 +17,7 @@ use hovercraft_core::service::data::{Data, Detail};
 use hovercraft_core::service::table::{Summary, UNREADABLE};
 use hovercraft_core::service::{
     Descriptor, Effects, KeyUsage, Machine, MethodTable, Metrics, Partitions, ShortRead,
-    SnapshotView, Versions, ViewOffer, time_use,
+    SnapshotView, Timers, Versions, ViewOffer, time_use,
 };
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
@@ -385,6 +385,13 @@ impl Machine for Observed {
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         self.machine.partitions()
+    }
+
+    fn wake_alarms(&mut self, context: &QueryContext, timers: &mut Timers) {
+        self.machine.wake_alarms(context, timers);
+        if let Some(log) = &self.log {
+            lock(log).record_correction(&self.progress, context);
+        }
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {

@@ -6,7 +6,7 @@
 
 use hovercraft_core::service::audit::audited;
 use hovercraft_core::service::table::copy_state;
-use hovercraft_core::service::{Effects, Machine, is_alarm_timer};
+use hovercraft_core::service::{Effects, Machine};
 use hovercraft_core::{Context, LogIndex, Reply};
 use r2p2::Instant;
 use rand::RngExt;
@@ -213,17 +213,16 @@ fn replay_from(
         Ok(())
     };
 
+    let mut corrections = log.corrections.iter().peekable();
     for (&at, record) in &log.calls {
+        while let Some((_, context)) = corrections.next_if(|(position, _)| **position <= at) {
+            copy.machine.wake_alarms(context, &mut copy.effects.timers);
+        }
         read_until(at.0, &mut copy)?;
         copy.replay_record(record, log)?;
         let Some(state) = log.states.get(&at) else {
             continue;
         };
-
-        // A correction of the clock moves these timers without a call, which a copy can't repeat.
-        for (at, id) in state.timers.iter().filter(|(_, id)| is_alarm_timer(*id)) {
-            _ = copy.effects.timers.set(id, at);
-        }
 
         if let Some(rng) = &mut restores
             && rng.random_bool(RESTORE_PROBABILITY)

@@ -1,5 +1,6 @@
 //! Tests of `simulator::check`, the API that users call to test their own services.
 
+mod alarms;
 mod feeds;
 mod fields;
 mod generated;
