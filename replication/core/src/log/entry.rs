@@ -427,6 +427,7 @@ impl Entry {
     }
 
     /// Decodes and validates exactly [`ENTRY_LEN`] bytes.
+    #[inline(always)]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; ENTRY_LEN] = bytes.try_into().ok()?;
         let kind = match bytes[0] {
@@ -552,6 +553,7 @@ pub(crate) fn encode_head(head: &RequestHead) -> [u8; HEAD_LEN] {
 }
 
 /// The inverse of [`encode_head`].
+#[inline(always)]
 pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at =
@@ -571,19 +573,10 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let (body_len, bundling, first_unacked) = match u32_at(20) & !flags {
         len if len & BUNDLE_BIT == 0 => (len, Bundling::Single, u64_at(48)),
         _ => {
-            let mut reads = u32_at(48);
-            let mut refused = 0;
-            let mut distance = u64::from(u32_at(52));
-            if u32_at(20) & REFUSED_BIT != 0 {
-                reads = 0;
-                distance = u64_at(48);
-                for bit in 0..BUNDLE_MAX {
-                    reads |= u32::from(distance % 3 == 1) << bit;
-                    refused |= u32::from(distance % 3 == 2) << bit;
-                    distance /= 3;
-                }
-            }
-
+            let (reads, refused, distance) = match u32_at(20) & REFUSED_BIT {
+                0 => (u32_at(48), 0, u32_at(52).into()),
+                _ => parse_digits(u64_at(48)),
+            };
             let bundling = Bundling::Bundle {
                 count: bytes[21].clamp(2, BUNDLE_MAX),
                 reads,
@@ -612,6 +605,19 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         identity: Digest(u128::from(u64_at(56)) << 64 | u128::from(u64_at(64))),
         key: u64_at(24),
     }
+}
+
+/// Returns the reads, the refused operations and the distance of a bundle with [`REFUSED_BIT`].
+#[cold]
+fn parse_digits(mut packed: u64) -> (u32, u32, u64) {
+    let mut reads = 0;
+    let mut refused = 0;
+    for bit in 0..BUNDLE_MAX {
+        reads |= u32::from(packed % 3 == 1) << bit;
+        refused |= u32::from(packed % 3 == 2) << bit;
+        packed /= 3;
+    }
+    (reads, refused, packed)
 }
 
 #[cfg(test)]

@@ -129,30 +129,27 @@ impl Append {
 
         let mut entries = Vec::with_capacity(count);
         let mut skips = Vec::new();
-        for _ in 0..count {
+        for offset in 0..count as u64 {
             let Some(entry) = Entry::parse(from.slice(ENTRY_LEN)?) else {
                 return Err(MessageError::BadValue("entry"));
             };
+            // Pushing first saves a copy of the entry.
+            let AppendEntry { entry, body } = entries.push_mut(AppendEntry { entry, body: None });
 
             let flags = from.u8()?;
             if flags > HAS_BODY {
-                let index = prev + 1 + entries.len() as u64;
-                parse_skip(flags, index, from, &mut skips)?;
+                parse_skip(flags, prev + 1 + offset, from, &mut skips)?;
             }
 
-            let body = if flags & HAS_BODY != 0 {
-                Some(message.slice_ref(from.slice(entry.request.body_len as usize)?))
+            let is_valid = if flags & HAS_BODY != 0 {
+                let bytes = from.slice(entry.request.body_len as usize)?;
+                entry.is_valid_body(body.insert(message.slice_ref(bytes)))
             } else {
-                None
+                !entry.has_inline_body()
             };
-
-            if !body
-                .as_ref()
-                .map_or(!entry.has_inline_body(), |body| entry.is_valid_body(body))
-            {
+            if !is_valid {
                 return Err(MessageError::BadValue("entry's own body"));
             }
-            entries.push(AppendEntry { entry, body });
         }
 
         let entries = AppendEntries(entries);

@@ -239,7 +239,7 @@ impl Congestion {
 
     /// Reserves window space for a request of `len` bytes. `copies` is the number of extra unicast
     /// copies per packet.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn reserve(
         &mut self,
         now: Instant,

@@ -23,7 +23,7 @@ pub(crate) fn encode_older<T: Serialize>(
         cursor: mapping.root_cursor(new_variants),
         filter: Unfiltered,
     };
-    encoding.encode_with_capacity(&InOlderLayout { value, place }, 1024)
+    encoding.encode_with_capacity(&InOlderLayout { value, place }, 4096)
 }
 
 /// Serializes each table of `value` that isn't in a new field, and as little else as possible. The

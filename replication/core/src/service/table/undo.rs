@@ -71,18 +71,23 @@ impl UndoLog {
 }
 
 impl Drop for UndoLog {
-    #[inline]
+    #[inline(always)]
     fn drop(&mut self) {
         IS_RECORDING.set(self.is_nested);
         if !self.is_nested {
             LOG.with_borrow_mut(|log| {
                 if !log.is_empty() || log.capacity() > RETAINED_CAPACITY_MAX {
-                    log.clear();
-                    log.shrink_to(RETAINED_CAPACITY_MAX);
+                    discard(log);
                 }
             });
         }
     }
+}
+
+#[inline(never)]
+fn discard(changes: &mut Vec<Change>) {
+    changes.clear();
+    changes.shrink_to(RETAINED_CAPACITY_MAX);
 }
 
 /// The changes of several calls, which may have run on different threads.
@@ -105,7 +110,7 @@ impl Alarm {
 
 impl RowChanges {
     /// Takes over the changes of `log`, which must be the outermost one.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn keep(&mut self, log: UndoLog) {
         debug_assert_eq!(log.start, 0);
         LOG.with_borrow_mut(|changes| {
@@ -115,7 +120,7 @@ impl RowChanges {
         });
     }
 
-    #[inline]
+    #[inline(never)]
     fn append(&mut self, changes: &mut Vec<Change>) {
         for change in &*changes {
             change.table.watch(&self.alarm);
@@ -152,8 +157,7 @@ impl RowChanges {
     }
 
     pub(crate) fn clear(&mut self) {
-        self.changes.clear();
-        self.changes.shrink_to(RETAINED_CAPACITY_MAX);
+        discard(&mut self.changes);
         self.bytes = 0;
         self.alarm.0.store(false, Ordering::Relaxed);
     }
@@ -164,6 +168,7 @@ pub(super) fn is_recording() -> bool {
     IS_RECORDING.get()
 }
 
+#[inline(always)]
 pub(super) fn record(table: &ByteTable, key: &[u8], old: Option<SmallBytes>) {
     let change = Change {
         table: table.clone_handle(),

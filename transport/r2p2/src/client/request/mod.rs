@@ -299,7 +299,7 @@ impl Request {
         self.operations
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn can_append(&self, role: Role, operation: &Operation) -> bool {
         if self.is_ordered() != (operation.order != Order::Any) {
             return false;
@@ -714,9 +714,11 @@ impl Request {
             &self.operations[0].body[..]
         } else {
             items.clear();
-            let is_complete = self.operations.iter().all(|operation| {
-                items.push((self.rid, operation.seq), None, &operation.body, usize::MAX)
-            });
+            let mut is_complete = true;
+            for operation in &self.operations {
+                is_complete &=
+                    items.push((self.rid, operation.seq), None, &operation.body, usize::MAX);
+            }
             head.extensions.bundle = Some(items.count());
             let len = head.extensions.header_len() + items.as_bytes().len();
             verify!(

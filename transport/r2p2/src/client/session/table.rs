@@ -140,7 +140,7 @@ impl Session {
         seq
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn complete(&mut self, seq: u64) {
         if wire::Session::is_waiting_seq(seq) {
             self.waiting -= 1;
@@ -162,18 +162,26 @@ impl Session {
         // `first_unacked` tells the servers to ignore all lower seqs, so it must never pass an
         // operation that is still waiting for its reply.
         while self.completed.front() == Some(&true) {
-            if let Some((first, last)) = self.given_up
-                && first == self.first_unacked
-            {
-                let mut together = (first..=last).zip(&self.completed);
-                if !together.all(|(_, has_ended)| *has_ended) {
-                    break;
-                }
-                self.given_up = None;
+            if self.given_up.is_some() && !self.may_pass_given_up() {
+                break;
             }
             self.completed.pop_front();
             self.first_unacked += 1;
         }
+    }
+
+    #[cold]
+    fn may_pass_given_up(&mut self) -> bool {
+        if let Some((first, last)) = self.given_up
+            && first == self.first_unacked
+        {
+            let mut together = (first..=last).zip(&self.completed);
+            if !together.all(|(_, has_ended)| *has_ended) {
+                return false;
+            }
+            self.given_up = None;
+        }
+        true
     }
 
     fn on_ordered(&mut self, seq: u64, sent: Instant) {
