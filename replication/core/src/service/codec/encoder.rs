@@ -416,7 +416,7 @@ impl<'a, 's> Serializer for Encoder<'a, 's> {
     type SerializeStructVariant = Fields<'a, 's>;
 
     write_primitives! {
-        serialize_bool(bool) serialize_char(char)
+        serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
         serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64)
         serialize_i128(i128) serialize_u8(u8) serialize_u128(u128) serialize_unit_struct(&'static str)
     }
@@ -436,19 +436,6 @@ impl<'a, 's> Serializer for Encoder<'a, 's> {
     #[inline]
     fn serialize_u64(mut self, value: u64) -> Encoded {
         self.write_unsigned(value);
-        Ok(())
-    }
-
-    #[inline]
-    fn serialize_str(self, text: &str) -> Encoded {
-        self.serialize_bytes(text.as_bytes())
-    }
-
-    // Inlining this keeps the compiler from inlining the fields around it.
-    #[inline(never)]
-    fn serialize_bytes(mut self, bytes: &[u8]) -> Encoded {
-        self.write_unsigned(bytes.len() as u64);
-        self.output.bytes.extend_from_slice(bytes);
         Ok(())
     }
 
