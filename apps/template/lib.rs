@@ -1,7 +1,7 @@
 //! The project template for `hovercraft new`.
 //!
 //! The template is a working project named `book`, which the tests build and run. The command
-//! substitutes the real name, and replaces `{hovercraft}` in the manifest with the dependency.
+//! substitutes the real name, and replaces `{hovercraft}` in the manifest with its source.
 
 #![forbid(unsafe_code)]
 

@@ -38,7 +38,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     let dependency = match (&args.from_path, &args.from_git) {
         (Some(checkout), _) => source_toml("path", &crate_in(checkout)?),
         (_, Some(url)) => source_toml("git", url),
-        _ => concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned(),
+        _ => source_toml("version", env!("CARGO_PKG_VERSION")),
     };
     let path = args.path.unwrap_or_else(|| args.name.clone().into());
     let write_failed = |path: &Path, error: std::io::Error| {
@@ -76,15 +76,15 @@ fn next_steps(path: &Path, needs_registry: bool) -> String {
     format!(
         "created {path}\n\nHovercRaft is not published yet, so Cargo cannot download it, and the \
          project does not build as it is.\nCreate it with --from-git URL or --from-path CHECKOUT \
-         instead, or change the dependency in {path}/Cargo.toml to one of:\n\n  hovercraft = {{ \
-         git = \"URL\" }}\n  hovercraft = {{ path = \
-         \"CHECKOUT/framework/hovercraft\" }}\n\nThen start with:\n\n{commands}"
+         instead, or replace the version of `hovercraft` in {path}/Cargo.toml with one of:\n\n  \
+         git = \"URL\"\n  path = \"CHECKOUT/framework/hovercraft\"\n\nThen start \
+         with:\n\n{commands}"
     )
 }
 
-/// The TOML value of a dependency whose only key is `key`.
+/// The part of a dependency that says where it comes from.
 fn source_toml(key: &str, value: &str) -> String {
-    format!("{{ {key} = {} }}", toml::Value::from(value))
+    format!("{key} = {}", toml::Value::from(value))
 }
 
 /// The absolute path of the `hovercraft` crate in `checkout`.
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn the_project_has_the_name_everywhere() {
         for (_, text) in FILES {
-            let filled = fill_template(text, "order-shelf", "\"0.1.0\"");
+            let filled = fill_template(text, "order-shelf", "version = \"0.1.0\"");
             assert!(
                 !filled.to_lowercase().contains("book") && !filled.contains("{hovercraft}"),
                 "{filled}"
@@ -214,7 +214,10 @@ mod tests {
         ] {
             let manifest = fill_template(FILES[0].1, "shelf", &source_toml("git", source));
             let manifest: toml::Table = toml::from_str(&manifest).unwrap();
-            let expected = toml::Table::from_iter([("git".to_owned(), source.into())]);
+            let expected = toml::Table::from_iter([
+                ("git".to_owned(), source.into()),
+                ("features".to_owned(), vec!["unified"].into()),
+            ]);
             assert_eq!(manifest["dependencies"]["hovercraft"], expected.into());
         }
     }

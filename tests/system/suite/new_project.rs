@@ -146,7 +146,10 @@ fn a_new_project_never_replaces_files() {
     let path = scratch.path("shelf");
     let created = run(["new", "shelf", "--path", &path]);
     assert!(created.good().contains("cargo run"), "{created:?}");
-    let by_version = format!("hovercraft = \"{}\"\n", env!("CARGO_PKG_VERSION"));
+    let by_version = format!(
+        "hovercraft = {{ version = \"{}\",",
+        env!("CARGO_PKG_VERSION")
+    );
     let manifest = fs::read_to_string(format!("{path}/Cargo.toml")).expect("the file exists");
     assert!(
         manifest.contains("name = \"shelf\"") && manifest.contains(&by_version),
