@@ -178,9 +178,8 @@ pub struct Executed {
     /// Keyed by the last index that each read could see.
     pub(crate) reads: BTreeMap<LogIndex, Vec<Record>>,
     pub(crate) states: BTreeMap<CallPosition, State>,
-    /// Corrections of the clock, which wake alarms. Keyed by the position that the next call could
-    /// have.
-    pub(super) corrections: BTreeMap<CallPosition, QueryContext>,
+    /// Corrections of the clock, which wake alarms. Each precedes the calls at its index.
+    pub(super) corrections: BTreeMap<LogIndex, QueryContext>,
     /// The first state seen right after the version change, and its replica.
     migrated: Option<(Bytes, Replica)>,
     pub(crate) upgrade: Option<QueryContext>,
@@ -213,13 +212,6 @@ impl ReplicaCursor {
         }
     }
 
-    fn next_position(&self, index: LogIndex) -> CallPosition {
-        match self.last {
-            Some((last, number)) if last == index => (index, number + 1),
-            _ => (index, 0),
-        }
-    }
-
     pub(super) fn mark_restored(&mut self) {
         self.replica.is_restored = true;
         self.last = None;
@@ -239,11 +231,9 @@ impl Executed {
         )
     }
 
-    /// Of several corrections between two calls, only the first can wake an alarm.
     pub(super) fn record_correction(&mut self, progress: &ReplicaCursor, context: &QueryContext) {
         if !progress.has_other_log {
-            let position = progress.next_position(context.index());
-            self.corrections.entry(position).or_insert(*context);
+            self.corrections.entry(context.index()).or_insert(*context);
         }
     }
 
@@ -260,7 +250,10 @@ impl Executed {
         let replica = progress.replica;
 
         self.track_request(call, done);
-        let position = progress.next_position(index);
+        let position = match progress.last {
+            Some((last, number)) if last == index => (index, number + 1),
+            _ => (index, 0),
+        };
         // This must be the call that the other replicas made next.
         let next = progress
             .last

@@ -7,7 +7,7 @@
 use hovercraft_core::service::audit::audited;
 use hovercraft_core::service::table::copy_state;
 use hovercraft_core::service::{Effects, Machine};
-use hovercraft_core::{Context, LogIndex, Reply};
+use hovercraft_core::{Context, LogIndex, QueryContext, Reply};
 use r2p2::Instant;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -99,6 +99,10 @@ impl<'a> ServiceCopy<'a> {
             result: answer,
             messages: std::mem::take(&mut self.effects.messages),
         }
+    }
+
+    fn wake_alarms(&mut self, context: &QueryContext) {
+        self.machine.wake_alarms(context, &mut self.effects.timers);
     }
 
     fn restore_as(&mut self, age: Age, at: CallPosition) -> Result<(), Box<Finding>> {
@@ -215,8 +219,8 @@ fn replay_from(
 
     let mut corrections = log.corrections.iter().peekable();
     for (&at, record) in &log.calls {
-        while let Some((_, context)) = corrections.next_if(|(position, _)| **position <= at) {
-            copy.machine.wake_alarms(context, &mut copy.effects.timers);
+        while let Some((_, context)) = corrections.next_if(|(index, _)| **index <= at.0) {
+            copy.wake_alarms(context);
         }
         read_until(at.0, &mut copy)?;
         copy.replay_record(record, log)?;
@@ -276,7 +280,12 @@ fn compare_replays(plan: &Plan, log: &Executed) -> Option<()> {
     let mut calls: Vec<_> = writes.chain(reads).collect();
     calls.sort_by_key(|(at, _)| *at);
 
+    let mut corrections = log.corrections.iter().peekable();
     for (at, call) in calls {
+        while let Some((_, context)) = corrections.next_if(|(index, _)| **index <= at.0) {
+            copies.iter_mut().for_each(|copy| copy.wake_alarms(context));
+        }
+
         let mut first_output = None;
         for copy in &mut copies {
             copy.advance(call, &switch).ok()?;
