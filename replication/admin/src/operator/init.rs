@@ -194,26 +194,25 @@ impl Operator<dyn Transport + '_> {
             )));
         }
 
-        // The first leader chooses its own format, at which an older build would stop.
-        let mut formats = node_by_format.iter();
-        if let (Some((old, behind)), Some((new, ahead)), None) =
-            (formats.next(), formats.next_back(), node_hearing_data)
-        {
-            return Err(InitError::Mismatch(format!(
-                "{behind} runs a build of format {old}, and {ahead} one of format {new}. Start all \
-                 nodes with the same build"
-            )));
-        }
-
         // If the cluster has run before, even a node that joined later may hold its data.
         silent.retain(|node| has_run || boot_ids.contains_key(node));
         if !silent.is_empty() {
             return Err(InitError::Silent(silent));
         }
-        match node_hearing_data {
-            Some(node) => Err(InitError::HearsData(node)),
-            None => Ok(boot_ids),
+        if let Some(node) = node_hearing_data {
+            return Err(InitError::HearsData(node));
         }
+
+        // The first leader doesn't wait for everyone, so it may choose a format that an older build
+        // doesn't know.
+        let mut formats = node_by_format.iter();
+        if let (Some((old, behind)), Some((new, ahead))) = (formats.next(), formats.next_back()) {
+            return Err(InitError::Mismatch(format!(
+                "{behind} runs a build of format {old}, and {ahead} one of format {new}. Start all \
+                 nodes with the same build"
+            )));
+        }
+        Ok(boot_ids)
     }
 
     /// Sends `init` to all `responders`, then waits until they are in the new cluster and it has a

@@ -526,7 +526,7 @@ impl ChangePlanner<'_> {
             .filter(|leader| self.can_propose_settings(leader))?;
         let current = self.raft().settings();
         let mut next = if current.service_version() == 0 {
-            self.configured_settings()
+            self.configured_settings(leader.founding_format(self.now))
         } else {
             current.clone()
         };
@@ -942,14 +942,14 @@ impl ChangePlanner<'_> {
         }
     }
 
-    fn configured_settings(&self) -> Settings {
+    fn configured_settings(&self, format: Format) -> Settings {
         let limits = &self.config.limits;
         let build = self.config.service.own();
         Settings {
-            service: Arc::clone(build),
+            service: Arc::new(build.with_format(format)),
             reply_max: limits.reply_max,
             request_max: limits.request_max,
-            keys: self.derive_key_budget(build.format(), Quota::default(), false),
+            keys: self.derive_key_budget(format, Quota::default(), false),
             ..self.config.settings.clone()
         }
     }

@@ -662,6 +662,29 @@ fn the_format_changes_without_a_member_that_the_operator_names() {
     assert_eq!(formats(&mut cluster), [2; 3]);
 }
 
+/// The previous release's `cluster init` accepts a mix of builds.
+#[test]
+fn a_leader_of_the_next_release_founds_a_cluster_that_a_majority_of_earlier_builds_can_use() {
+    let leaders = (0..8).map(|seed| {
+        let mut config = config_of(seed, 3);
+        config.node.durable = true;
+        let program = || Program::new(|| Sum::default().into_state_machine());
+        let mut world =
+            World::with_builds(config, vec![program().of_previous_release(), program()]);
+        world.node_mut(1).restart_with(1);
+
+        let leader = world.elect();
+        let mut cluster = Cluster {
+            world,
+            durable: true,
+            sum: 0,
+        };
+        assert_eq!(formats(&mut cluster), [1; 3]);
+        leader
+    });
+    assert_eq!(leaders.min(), Some(1), "no leader had the next release");
+}
+
 /// Founds a cluster of this release, and returns the format of its first settings.
 fn founding_format(seed: u64, is_n3_down: bool) -> u8 {
     let program = Program::new(|| Sum::default().into_state_machine());

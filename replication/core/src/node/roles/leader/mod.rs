@@ -38,6 +38,7 @@ use self::replicator::{Followers, Replicator};
 use self::upgrade::{Offer, Upgrade};
 use self::verdicts::Verdicts;
 use super::election::Election;
+use crate::Format;
 use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
@@ -800,6 +801,13 @@ impl Leader {
         Upgrade::find(&settings.service, settings.is_upgrade_held, offers)
     }
 
+    /// The newest format that this node and the followers that have answered it support. A silent
+    /// founder doesn't count, or a slow disk would start the cluster with older rules.
+    pub(crate) fn founding_format(&self, now: Instant) -> Format {
+        let offers = self.followers().offers(now).filter_map(|(_, offer)| offer);
+        offers.fold(self.offer.format, |format, offer| format.min(offer.format))
+    }
+
     /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it.
     pub(crate) fn poll_upgrade(
         &mut self,
@@ -932,7 +940,6 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Format;
     use crate::log::settings::Settings;
     use crate::node::context::context;
     use crate::node::fixture::*;
