@@ -26,7 +26,7 @@ fn sends(node: &mut PacketProtector, now: WallTime, key: u64, session: u64, numb
     seals(node, now, &event(key, session, number, 0))
 }
 
-fn seals(node: &mut PacketProtector, now: WallTime, event: &[u8]) -> bool {
+fn seals(node: &mut PacketProtector, now: WallTime, event: &Bytes) -> bool {
     node.seal(at(now), REQUESTS, CLIENT, event, false).is_some()
 }
 
