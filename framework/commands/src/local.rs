@@ -14,7 +14,7 @@ use hovercraft_control::admin;
 use hovercraft_control::node;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::node::longest_call;
+use hovercraft_runtime::node::{has_died_in_call, longest_call};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
@@ -27,8 +27,9 @@ use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Limits each node's restarts within [`CRASH_WINDOW`]. One bad write takes two.
-const CRASHES_MAX: usize = 10;
+/// Limits each node's restarts within [`CRASH_WINDOW`]. One bad write takes two, and so does each
+/// attempt of a bad timer, of which there are about seven before they become rare.
+const CRASHES_MAX: usize = 20;
 const CRASH_WINDOW: Duration = Duration::from_secs(60);
 
 /// A running cluster. Dropping it kills its processes and removes its files.
@@ -126,12 +127,22 @@ impl LocalCluster {
         let now = self.clock.now();
         self.crashes.retain(|(_, at)| now.since(*at) < CRASH_WINDOW);
         let crashes = self.crashes.iter().filter(|(node, _)| *node == id).count();
-        let has_crashed = matches!(
-            status.signal(),
-            Some(libc::SIGABRT | libc::SIGSEGV | libc::SIGBUS | libc::SIGILL | libc::SIGTRAP)
-        );
-        if !has_crashed || crashes >= CRASHES_MAX || self.config.durability() == Durability::Memory
-        {
+        let has_crashed = match status.signal() {
+            Some(signal) => matches!(
+                signal,
+                libc::SIGABRT | libc::SIGSEGV | libc::SIGBUS | libc::SIGILL | libc::SIGTRAP
+            ),
+            // The service may have called `process::exit`.
+            None => (self.config.node_dir(NodeId(id))).is_ok_and(|it| has_died_in_call(&it)),
+        };
+        if !has_crashed || self.config.durability() == Durability::Memory {
+            return false;
+        }
+        if crashes >= CRASHES_MAX {
+            tell(format_args!(
+                "node {id} has crashed over {CRASHES_MAX} times in {CRASH_WINDOW:?}, so it is not \
+                 started again"
+            ));
             return false;
         }
 

@@ -80,18 +80,36 @@ fn an_endless_timer_is_given_up() {
 }
 
 #[test]
-fn up_survives_a_stack_overflow_in_a_write_and_in_a_read() {
+fn up_survives_calls_that_end_the_process() {
     let data = Scratch::new();
     let up = Up::start_program(command("hangs"), &["--data", &data.path("data")]);
     let config = up.config();
 
-    for (count, request) in (1..).zip([Request::Recurse, Request::RecurseInRead]) {
+    for (count, request) in (1..).zip([Request::Recurse, Request::Exit, Request::RecurseInRead]) {
         call(&config, LIMIT, &request).unwrap_err();
         assert_eq!(call(&config, HANG, &Request::Add).unwrap(), count);
     }
     let log = std::fs::read_to_string(up.config_path().with_file_name("node-1.log")).unwrap();
     let is_named = |line: &str| line.contains("died") && line.contains("Recurse");
     assert!(log.lines().any(is_named), "{log}");
+}
+
+#[test]
+#[ignore = "second tier"]
+fn up_survives_the_attempts_of_a_timer_that_ends_the_process() {
+    let data = Scratch::new();
+    let up = Up::start_program(command("hangs"), &["--data", &data.path("data")]);
+    let config = up.config();
+    _ = call(&config, LIMIT, &Request::RecurseLater);
+
+    let log = up.config_path().with_file_name("node-1.log");
+    for deaths in 1..=12 {
+        until("the node has been started again", || {
+            let log = std::fs::read_to_string(&log).unwrap();
+            log.matches("previous process died").count() >= deaths
+        });
+    }
+    assert_eq!(call(&config, HANG, &Request::Add).unwrap(), 1);
 }
 
 #[test]

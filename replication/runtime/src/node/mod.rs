@@ -43,7 +43,7 @@ pub use hovercraft_core::consensus::Role;
 pub use block_on::block_on;
 pub use driver::{Driver, DriverParts};
 pub use error::{RunError, StartError};
-pub use group::{HungCall, longest_call};
+pub use group::{HungCall, has_died_in_call, longest_call};
 pub use incompatibility::DataIncompatibility;
 pub use local::LocalReplica;
 pub use process::{Endpoint, ExtraCounters, Sockets, WaitingSockets, open_sockets, protectors};

@@ -34,7 +34,7 @@ use execution::{
 use snapshot_thread::SnapshotThread;
 use status_requests::StatusRequests;
 use watchdog::Watchdog;
-pub use watchdog::{HungCall, longest_call};
+pub use watchdog::{HungCall, has_died_in_call, longest_call};
 
 use super::data::LoadedData;
 use super::error::{RunError, StartError};

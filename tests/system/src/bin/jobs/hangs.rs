@@ -24,6 +24,9 @@ pub(super) enum Request {
     /// A read that takes this many milliseconds.
     Report(u64),
     RecurseInRead,
+    Exit,
+    /// Sets a timer that overflows the stack.
+    RecurseLater,
 }
 
 impl Service for Hangs {
@@ -39,8 +42,9 @@ impl Service for Hangs {
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> u64 {
-        if let Request::SpinLater = request {
-            _ = context.set_timer(0, context.now());
+        if let Request::SpinLater | Request::RecurseLater = request {
+            let id = matches!(request, Request::RecurseLater).into();
+            _ = context.set_timer(id, context.now());
             return 0;
         }
 
@@ -49,6 +53,7 @@ impl Service for Hangs {
         match request {
             Request::Spin => pause(u64::MAX),
             Request::Recurse => _ = recurse(0),
+            Request::Exit => std::process::exit(0),
             _ => {}
         }
         count
@@ -62,8 +67,11 @@ impl Service for Hangs {
         self.counts.get(&0).unwrap_or(0)
     }
 
-    fn timer(&mut self, _: u64, _: &mut Context<'_>) {
-        pause(u64::MAX);
+    fn timer(&mut self, id: u64, _: &mut Context<'_>) {
+        match id {
+            0 => pause(u64::MAX),
+            _ => _ = recurse(0),
+        }
     }
 }
 

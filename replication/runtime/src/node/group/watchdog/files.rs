@@ -162,6 +162,15 @@ pub(super) fn open(
     Ok((page, history, verdicts))
 }
 
+/// Returns whether the last run of the node in `directory` ended inside a call of its service,
+/// without having been asked to stop.
+pub fn has_died_in_call(directory: &Path) -> bool {
+    let bytes = fs::read(directory.join(PAGE_FILE)).ok();
+    bytes.and_then(|bytes| parse(&bytes)).is_some_and(|found| {
+        !Layout::is_stopping(&found.lines) && found.layout.unfinished(&found.lines).next().is_some()
+    })
+}
+
 /// Creates a new file, because a thread of the previous run may still have the old one mapped.
 fn create(path: &Path, layout: Layout, start: &Start) -> io::Result<Page> {
     let start = start.encode_to_vec();

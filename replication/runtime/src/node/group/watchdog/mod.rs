@@ -23,6 +23,7 @@ use hovercraft_platform::process::build_id;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
+pub use self::files::has_died_in_call;
 use self::files::{Owner, Verdicts};
 use self::page::{Layout, Page, Unfinished};
 use crate::metrics::{CallGauges, with_prefix};
