@@ -142,7 +142,8 @@ fn a_damaged_backup_is_refused() {
         let refused = run(["cluster", "restore", &backup, "--config", &toml, "--trust"]);
         let why = refused.bad(1);
         assert!(
-            why.contains("damaged") || why.contains("disk I/O failed"),
+            (why.contains("damaged") || why.contains("disk I/O failed"))
+                && !why.contains("On restart"),
             "byte {at}: {why}"
         );
         _ = std::fs::remove_dir_all(&data);

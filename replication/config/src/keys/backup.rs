@@ -34,7 +34,7 @@ pub enum BackupSignatureError {
     /// damaged.
     #[error(
         "{} is not signed with this key, or it is incomplete or damaged; use --key to pass the \
-         key file that the cluster had when the backup was taken. To use a newer backup in the \
+         key file that the cluster had when the backup was taken. To use another backup in the \
          same directory, name its .snapshot file instead of the directory. If nobody else could \
          have written to the directory, use --trust to check only for damage",
         path.display()

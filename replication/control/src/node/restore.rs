@@ -61,7 +61,7 @@ fn describe_storage_error(error: &StorageError) -> String {
             format!("the disk is full: {what}. Free some disk space and restore again")
         }
         StorageError::Damaged(what) => {
-            format!("the backup is damaged: {what}. Restore another one")
+            format!("the backup is damaged: {what}. Name the .snapshot file of another one")
         }
         StorageError::Io(what) => format!("disk I/O failed: {what}"),
         other => other.detail(),

@@ -214,8 +214,8 @@ impl ChangePlanner<'_> {
             return Err(CommandError::refused(RefusalReason::NoSpace, why));
         }
         if self.execution.halted_at().is_some() {
-            let why = "the service panicked on this node, so it cannot take a snapshot; find \
-                       the entry in its log output and skip it with `hovercraft cluster skip`";
+            let why = "the service panicked on this node, so it cannot take a snapshot; \
+                       `hovercraft doctor` says how to continue";
             return Err(CommandError::refused(RefusalReason::Conflict, why));
         }
 

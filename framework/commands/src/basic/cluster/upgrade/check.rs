@@ -157,10 +157,11 @@ fn load_config_and_backup(
         None => ClusterConfig::default(),
     };
 
-    let backups = Backup::list(&files(), path).map_err(Failure::new)?;
+    let backups = Backup::list(&files(), path).map_err(restore::read_failure)?;
     let any_timeline = true;
     let backup = restore::choose_backup(&backups, any_timeline)?;
-    let store = FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new)?;
+    let store =
+        FileSnapshotStore::inspect(&files(), &backup.path).map_err(restore::read_failure)?;
     let state = StoredState::of_backup(store).map_err(Failure::new)?;
     Ok((config, state))
 }

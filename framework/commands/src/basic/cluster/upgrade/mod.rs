@@ -54,7 +54,8 @@ enum Command {
 
 /// Release the hold, so that the upgrade proceeds once all members run the same newer binary.
 ///
-/// After that, no node can roll back to the old binary.
+/// After that, no node can roll back to the old binary. If all members run it already, this waits
+/// for the switch. Otherwise it prints which ones don't, and succeeds at once.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
     hovercraft cluster upgrade release\n  \
