@@ -189,10 +189,6 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
         .must_answer_heartbeat(heartbeat, parts.replica.raft())
     {
         parts.step(|raft| raft.step_heartbeat(from, term));
-    } else {
-        // Stepping Raft would queue the reply that we want to save. Its timer must still restart,
-        // because Raft grants votes once that expires.
-        parts.replica.reset_election_timer();
     }
 
     let now = parts.now;

@@ -375,6 +375,8 @@ pub(super) fn try_follow_leader(parts: &mut Parts, from: MemberId, term: Term) -
         parts
             .election
             .record_leader_alive(parts.now, from, term, &mut parts.out);
+        // Raft may never see this message, and grants votes once its timer expires.
+        parts.replica.reset_election_timer();
     }
     is_accepted
 }

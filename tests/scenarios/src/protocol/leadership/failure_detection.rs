@@ -246,6 +246,29 @@ fn any_packet_of_the_leader_shows_that_it_lives() {
     assert_one_election(&s, leader);
 }
 
+/// The follower that receives no heartbeats has to buffer every Append, so Raft sees none of them.
+#[test]
+fn an_append_without_its_bodies_shows_that_the_leader_lives() {
+    let setup = Scenario::cluster(5).with(|config| config.node.timing.tick = 5 * MS);
+    let mut s = setup.registers();
+    let [leader, cut, starved, ..] = s.cast::<5>();
+    s.add(1, 1);
+
+    s.network_mut().block(Party::Node(leader), Party::Node(cut));
+    for what in ["request", "bodies", "heartbeat", "commit_notice"] {
+        s.lose(what).to(starved);
+    }
+    let asked = s.watch("vote").to(starved);
+    let granted = s.watch("vote_reply").from(starved);
+    for _ in 0..30 {
+        s.client(0).begin(Add(1, 1));
+        s.run_for(10 * MS);
+    }
+
+    assert!(asked.hits() > 0);
+    assert_eq!(granted.hits(), 0);
+}
+
 /// A node that has stopped leading still sends other packets, which must not keep it from ever
 /// being replaced.
 #[test]
