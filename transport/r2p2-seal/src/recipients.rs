@@ -1,8 +1,8 @@
 //! Which sessions may receive events.
 //!
-//! A reply or a retransmitted event answers a request, whose key has just been checked. But nobody
-//! asks for a new event, and the log doesn't record when the key behind a session expires. So each
-//! node remembers that from the packets that it opens. See docs/internals/protocol/keys.md#rules.
+//! A reply or a retransmitted event answers a request, whose key has just been checked. A new event
+//! doesn't, and the log doesn't record when the key behind a session expires. So each node
+//! remembers that from the packets that it opens. See docs/internals/protocol/keys.md#rules.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -26,7 +26,7 @@ impl Applier {
         }
     }
 
-    /// Whether the tables were [cold](ApplyReport::is_cold) when the queue last checked.
+    /// Whether the tables were [cold](super::ApplyReport::is_cold) when the queue last checked.
     #[inline]
     pub fn is_cold(&self) -> bool {
         self.is_cold

@@ -65,7 +65,8 @@ impl Applier {
     /// Like [`restore`](Self::restore), for a state whose tables are already on disk and need not
     /// be read.
     ///
-    /// `info` must identify the newest checkpoint, or a snapshot that the store [has](Store::has).
+    /// `info` must identify the newest checkpoint, or a snapshot that the store
+    /// [has](crate::checkpoint::Store::has).
     /// Panics if there is no checkpoint.
     pub fn resume(&mut self, info: &SnapshotInfo) -> Result<(), RestoreError> {
         let store = Arc::clone(self.store().expect("only a durable node has checkpoints"));

@@ -166,7 +166,7 @@ impl Store {
     }
 
     /// Frees disk space at startup by removing superseded files and
-    /// [reclaiming](super::Engine::reclaim) garbage.
+    /// [reclaiming](crate::service::table::Engine::reclaim) garbage.
     pub fn reclaim(&self) -> Result<(), StorageError> {
         let Some(saved) = self.state().newest_checkpoint.clone() else {
             return Ok(());

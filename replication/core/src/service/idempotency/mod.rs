@@ -34,7 +34,8 @@ pub const KEY_LIFETIME_MIN: Duration = Duration::from_secs(120);
 /// A prefix that binds an idempotency key to the first session that uses it.
 ///
 /// Some replies, such as "you hold the lock", are only true for one session. Another session that
-/// repeats the request is refused with [`KEY_REUSED`]. The prefix is not part of the key.
+/// repeats the request is refused with [`KEY_REUSED`](crate::reasons::KEY_REUSED). The prefix is
+/// not part of the key.
 pub const KEY_OF_SESSION: char = '\0';
 
 /// Precedes the generations in a snapshot. Otherwise a snapshot starts with the number of format 1
