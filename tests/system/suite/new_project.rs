@@ -189,7 +189,7 @@ fn a_new_project_never_replaces_files() {
     ])
     .good();
     let manifest = fs::read_to_string(scratch.path("other/Cargo.toml")).expect("the file exists");
-    assert!(manifest.contains("/framework/hovercraft\" }"), "{manifest}");
+    assert!(manifest.contains("/framework/hovercraft\","), "{manifest}");
 }
 
 #[test]
