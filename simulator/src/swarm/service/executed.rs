@@ -231,6 +231,15 @@ impl Executed {
         )
     }
 
+    /// Returns what happened between the calls, without any results that a replay would compare.
+    pub(super) fn outline(&self) -> Self {
+        Self {
+            upgrade: self.upgrade,
+            corrections: self.corrections.clone(),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn record_correction(&mut self, progress: &ReplicaCursor, context: &QueryContext) {
         if !progress.has_other_log {
             self.corrections.entry(context.index()).or_insert(*context);

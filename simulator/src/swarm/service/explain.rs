@@ -425,7 +425,7 @@ fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) 
     let mut copy = replay_until(plan, log, call, age);
     let restored = copy
         .state()
-        .and_then(|state| ServiceCopy::restored(plan, age, &state));
+        .and_then(|state| ServiceCopy::restored(plan, age, &state, call.context.index()));
     restored.is_ok_and(|mut restored| {
         (restored.call(call), restored.state()) != (copy.call(call), copy.state())
     })
@@ -461,7 +461,7 @@ fn first_nondeterministic_call(
             continue;
         }
         let new_copy = |_| match start {
-            Some((_, state)) => ServiceCopy::restored(plan, age, state),
+            Some((at, state)) => ServiceCopy::restored(plan, age, state, at.0),
             None => Ok(ServiceCopy::new(plan, age)),
         };
         let Ok(mut copies) = (0..NONDETERMINISM_PROBES)

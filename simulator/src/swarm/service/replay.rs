@@ -7,7 +7,7 @@
 use hovercraft_core::service::audit::audited;
 use hovercraft_core::service::table::copy_state;
 use hovercraft_core::service::{Effects, Machine};
-use hovercraft_core::{Context, LogIndex, QueryContext, Reply};
+use hovercraft_core::{Context, LogIndex, Reply};
 use r2p2::Instant;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -32,6 +32,8 @@ pub(super) struct ServiceCopy<'a> {
     machine: Box<dyn Machine>,
     effects: Effects,
     active_version: u32,
+    /// Corrections of the clock before this index have taken effect.
+    next_correction: LogIndex,
 }
 
 impl<'a> ServiceCopy<'a> {
@@ -48,11 +50,19 @@ impl<'a> ServiceCopy<'a> {
             machine,
             effects: Effects::default(),
             active_version: version,
+            next_correction: 0,
         }
     }
 
-    pub(super) fn restored(plan: &'a Plan, age: Age, state: &State) -> Result<Self, String> {
+    /// Starts from the `state` that a replica had at `index`.
+    pub(super) fn restored(
+        plan: &'a Plan,
+        age: Age,
+        state: &State,
+        index: LogIndex,
+    ) -> Result<Self, String> {
         let mut copy = Self::of_version(plan, age, state.version);
+        copy.next_correction = index + 1;
         restore(&mut *copy.machine, &mut &state.service[..])?;
         copy.effects.timers = state.timers.clone();
         copy.replica.is_restored = true;
@@ -101,10 +111,6 @@ impl<'a> ServiceCopy<'a> {
         }
     }
 
-    fn wake_alarms(&mut self, context: &QueryContext) {
-        self.machine.wake_alarms(context, &mut self.effects.timers);
-    }
-
     fn restore_as(&mut self, age: Age, at: CallPosition) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable {
             at,
@@ -113,7 +119,7 @@ impl<'a> ServiceCopy<'a> {
         })?;
         let from = Some(self.replica);
         let by = self.plan.replica(0, age);
-        let mut copy = Self::restored(self.plan, age, &state)
+        let mut copy = Self::restored(self.plan, age, &state, at.0)
             .map_err(|error| Finding::Unrestorable { from, by, error })?;
 
         // Unlike a node's snapshot, `state` has all rows in one layout, which changes their size.
@@ -126,8 +132,15 @@ impl<'a> ServiceCopy<'a> {
         Ok(())
     }
 
-    /// Prepares for `call` by migrating if it has a later version.
+    /// Prepares for `call`: repeats earlier corrections of the clock, and migrates if the call has
+    /// a later version.
     pub(super) fn advance(&mut self, call: &Call, log: &Executed) -> Result<(), Box<Finding>> {
+        let corrections = log.corrections.range(self.next_correction..);
+        for (index, context) in corrections.take_while(|(at, _)| **at <= call.context.index()) {
+            self.machine.wake_alarms(context, &mut self.effects.timers);
+            self.next_correction = index + 1;
+        }
+
         if call.context.version() <= self.active_version {
             return Ok(());
         }
@@ -217,11 +230,7 @@ fn replay_from(
         Ok(())
     };
 
-    let mut corrections = log.corrections.iter().peekable();
     for (&at, record) in &log.calls {
-        while let Some((_, context)) = corrections.next_if(|(index, _)| **index <= at.0) {
-            copy.wake_alarms(context);
-        }
         read_until(at.0, &mut copy)?;
         copy.replay_record(record, log)?;
         let Some(state) = log.states.get(&at) else {
@@ -267,9 +276,7 @@ fn compare_replays(plan: &Plan, log: &Executed) -> Option<()> {
         .map(|age| ServiceCopy::new(plan, *age))
         .collect();
     let mut rng = stream(0, "replays", 0);
-    // Without the state that the nodes had after the migration, which `advance` would compare.
-    let mut switch = Executed::default();
-    switch.upgrade = log.upgrade;
+    let outline = log.outline();
 
     let writes = log.calls.iter().map(|(at, record)| (*at, &record.call));
     // A read sees the write at its own index.
@@ -280,15 +287,10 @@ fn compare_replays(plan: &Plan, log: &Executed) -> Option<()> {
     let mut calls: Vec<_> = writes.chain(reads).collect();
     calls.sort_by_key(|(at, _)| *at);
 
-    let mut corrections = log.corrections.iter().peekable();
     for (at, call) in calls {
-        while let Some((_, context)) = corrections.next_if(|(index, _)| **index <= at.0) {
-            copies.iter_mut().for_each(|copy| copy.wake_alarms(context));
-        }
-
         let mut first_output = None;
         for copy in &mut copies {
-            copy.advance(call, &switch).ok()?;
+            copy.advance(call, &outline).ok()?;
             let output = copy.call(call);
             if *first_output.get_or_insert_with(|| output.clone()) != output {
                 return None;

@@ -131,9 +131,7 @@ impl<'a> Trial<'a> {
         self.cost += (calls.len() + 10) * copies.len();
         let mut lines = Vec::new();
         let mut opened = BTreeSet::new();
-        let mut log = Executed::default();
-        log.upgrade = self.log.upgrade;
-
+        let log = self.log.outline();
         let mut token = 0;
 
         for &call in calls {
