@@ -15,10 +15,6 @@ impl Format {
     /// Format 2, from release 0.2.
     pub const SECOND: Self = Self(1);
 
-    /// The oldest format this build can write, for clusters whose members may still run the
-    /// previous release.
-    pub const OLDEST: Self = Self::FIRST;
-
     /// The newest format this build supports.
     pub const NEWEST: Self = Self::SECOND;
 

@@ -57,11 +57,11 @@ impl Program {
         }
     }
 
-    /// Acts as a build of the previous release, which supports only the oldest format.
+    /// Acts as a build of the previous release, which supports only format 1.
     #[must_use]
     pub fn of_previous_release(self) -> Self {
         Self {
-            versions: Arc::new(self.versions.with_format(Format::OLDEST)),
+            versions: Arc::new(self.versions.with_format(Format::FIRST)),
             ..self
         }
     }

@@ -127,7 +127,7 @@ fn in_format_1_a_difference_is_only_reported_and_delays_the_switch() {
     s.run_for(5 * SECOND);
     write(&mut s);
     let format = |s: &Scenario| s.node(bad).unwrap().consensus().settings().service.format();
-    assert_eq!(format(&s), Format::OLDEST);
+    assert_eq!(format(&s), Format::FIRST);
     assert_eq!(s.total(|counters| counters.states_diverged), 0);
     for id in s.all() {
         assert_eq!(status(&s, id).fields_differ_at.is_some(), id == bad);

@@ -625,7 +625,7 @@ pub(super) fn earlier_release(seed: u64) {
     assert_eq!(formats(&mut cluster), [2; 3]);
 
     let incompatibility = Incompatibility::UnknownFormat {
-        has: Format::OLDEST,
+        has: Format::FIRST,
         needed: Format::NEWEST,
     };
     for program in [V1, V2] {
