@@ -7,7 +7,7 @@ use std::time::Duration;
 use hovercraft_archive::{Archive, ArchiveError, Signature, Signer, Verifier};
 use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::{KeySource, Keys};
-use hovercraft_control::node::OfflineError;
+use hovercraft_control::node::{OfflineError, RestoreNodeError};
 use hovercraft_core::snapshot::{Opened, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, Revocation, UnixTime};
@@ -17,6 +17,11 @@ use hovercraft_runtime::storage::files;
 use crate::output::{Failure, tell};
 use crate::partitioned_kv;
 use crate::progress::ProgressBar;
+
+/// A storage error's own message has advice that only applies to nodes.
+pub(crate) fn read_failure(error: StorageError) -> Failure {
+    Failure::new(RestoreNodeError::from(error))
+}
 
 /// How an offline command verifies the files it reads.
 #[derive(clap::Args, Debug)]

@@ -13,7 +13,6 @@ use hovercraft_control::node::OfflineError;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::node::service_of_snapshot;
 use hovercraft_core::snapshot::Opened;
-use hovercraft_core::storage::StorageError;
 use hovercraft_platform::file::private_directory;
 use hovercraft_runtime::storage::backups::{Backup, choose};
 use hovercraft_runtime::storage::files;
@@ -21,7 +20,7 @@ use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use r2p2::wire::ClientKey;
 
 use crate::any_app::AnyApp;
-use crate::backups::{self, TrustArgs, describe};
+use crate::backups::{self, TrustArgs, describe, read_failure};
 use crate::catalog::catalog;
 use crate::command::ClientArgs;
 use crate::output::{EXIT_FAILED, Failure, tell};
@@ -226,14 +225,6 @@ fn client_key(config: &ClusterConfig) -> Option<ClientKey> {
 
 /// Returns the latest backup at `path`.
 fn latest_backup(path: &Path) -> Result<Backup, Failure> {
-    // A storage error's full message includes advice that only applies to nodes.
-    let read_failure = |error: StorageError| {
-        Failure::new(format!(
-            "cannot read {}: {}",
-            path.display(),
-            error.detail()
-        ))
-    };
     let backups = Backup::list(&files(), path).map_err(read_failure)?;
 
     let pick_latest_of_several = false;

@@ -20,7 +20,7 @@ use serde_json::json;
 use super::contact::parse_node;
 use crate::any_app::AnyApp;
 use crate::backups::{
-    Trust, describe, format_utc, mention_later_entries, revocations_since, verify,
+    Trust, describe, format_utc, mention_later_entries, read_failure, revocations_since, verify,
 };
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say, tell};
@@ -194,11 +194,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// A storage error's own message has advice that only applies to nodes.
-pub(super) fn read_failure(error: StorageError) -> Failure {
-    Failure::new(RestoreNodeError::from(error))
 }
 
 /// Returns the revocations that the restored cluster starts with. Metadata that can't be parsed is

@@ -11,6 +11,7 @@ use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use serde_json::json;
 
 use crate::any_app::AnyApp;
+use crate::backups::read_failure;
 use crate::basic::cluster::contact::{ClusterConnection, Options};
 use crate::basic::cluster::restore;
 use crate::catalog::{Catalog, catalog};
@@ -157,11 +158,10 @@ fn load_config_and_backup(
         None => ClusterConfig::default(),
     };
 
-    let backups = Backup::list(&files(), path).map_err(restore::read_failure)?;
+    let backups = Backup::list(&files(), path).map_err(read_failure)?;
     let any_timeline = true;
     let backup = restore::choose_backup(&backups, any_timeline)?;
-    let store =
-        FileSnapshotStore::inspect(&files(), &backup.path).map_err(restore::read_failure)?;
+    let store = FileSnapshotStore::inspect(&files(), &backup.path).map_err(read_failure)?;
     let state = StoredState::of_backup(store).map_err(Failure::new)?;
     Ok((config, state))
 }
