@@ -21,7 +21,7 @@ use hovercraft_platform::file::sync_directory;
 use hovercraft_platform::mapping::{Line, Lines};
 use prost::Message as _;
 
-use super::page::{Layout, Page};
+use super::page::{Layout, Page, Unfinished};
 
 const PAGE_FILE: &str = ".calls";
 const PROMISE_FILE: &str = ".given-up";
@@ -166,9 +166,8 @@ pub(super) fn open(
 /// without having been asked to stop.
 pub fn has_died_in_call(directory: &Path) -> bool {
     let bytes = fs::read(directory.join(PAGE_FILE)).ok();
-    bytes.and_then(|bytes| parse(&bytes)).is_some_and(|found| {
-        !Layout::is_stopping(&found.lines) && found.layout.unfinished(&found.lines).next().is_some()
-    })
+    let found = bytes.and_then(|bytes| parse(&bytes));
+    found.is_some_and(|found| found.fatal_calls().next().is_some())
 }
 
 /// Creates a new file, because a thread of the previous run may still have the old one mapped.
@@ -229,13 +228,16 @@ fn parse(bytes: &[u8]) -> Option<Found> {
 }
 
 impl Found {
+    /// The calls in which the run has died. One that was asked to stop may leave calls unfinished.
+    fn fatal_calls(&self) -> impl Iterator<Item = Unfinished> {
+        let calls = self.layout.unfinished(&self.lines);
+        calls.filter(|_| !Layout::is_stopping(&self.lines))
+    }
+
     /// Logs the calls in which the run has died, and returns the methods of the reads among them.
     fn report_deaths(&self, node: NodeId) -> Vec<String> {
         let mut reads = Vec::new();
-        if Layout::is_stopping(&self.lines) {
-            return reads;
-        }
-        for call in self.layout.unfinished(&self.lines) {
+        for call in self.fatal_calls() {
             let method = self.methods.get(call.method).cloned().unwrap_or_default();
             tracing::warn!(
                 %node, method, entry = super::entry_of(call.running),
