@@ -385,13 +385,9 @@ impl PacketProtector {
             let is_probe = event_number == 0;
             // A label marks the answer to a SACK. Its key has just been checked, but by a follower
             // if this node doesn't hear the client.
-            let is_requested = Packet::new_checked(packet).ok()?.rid() != 0;
-            if !is_probe
-                && !is_requested
-                && !self
-                    .recipients
-                    .is_entitled(batch.now, key_number, session, to)
-            {
+            let is_requested = || Packet::new_checked(packet).is_ok_and(|it| it.rid() != 0);
+            let is_entitled = || (self.recipients).is_entitled(batch.now, key_number, session, to);
+            if !is_probe && !is_entitled() && !is_requested() {
                 return None;
             }
         }
