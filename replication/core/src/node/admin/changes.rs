@@ -526,7 +526,7 @@ impl ChangePlanner<'_> {
             .filter(|leader| self.can_propose_settings(leader))?;
         let current = self.raft().settings();
         let mut next = if current.service_version() == 0 {
-            self.configured_settings(leader.founding_format(self.now))
+            self.configured_settings(leader.founding_format())
         } else {
             current.clone()
         };

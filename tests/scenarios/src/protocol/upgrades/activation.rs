@@ -685,6 +685,38 @@ fn a_leader_of_the_next_release_founds_a_cluster_that_a_majority_of_earlier_buil
     assert_eq!(leaders.min(), Some(1), "no leader had the next release");
 }
 
+/// The exited founder's clock reading completes the leader's quorum, so its format must count too.
+#[test]
+fn an_earlier_build_that_answers_and_then_exits_still_limits_the_founding_format() {
+    let mut config = config_of(1, 5);
+    config.node.durable = true;
+    let program = || Program::new(|| Sum::default().into_state_machine());
+    let mut world = World::with_builds(config, vec![program().of_previous_release(), program()]);
+    world.node_mut(1).restart_with(1);
+    world.node_mut(3).restart_with(1);
+
+    let mut network = world.network_mut();
+    network.lose_when(|flight| flight.what == "vote" && flight.from != Party::Node(1));
+    let [n3_is_mute, ..] = [3, 4, 5].map(|id| {
+        network
+            .lose_when(move |flight| flight.what == "append_ack" && flight.from == Party::Node(id))
+    });
+    assert!(world.run_until(Duration::from_secs(5), |world| world.leader() == Some(1)));
+    world.run_for(Duration::from_millis(5));
+    world.node_mut(2).kill();
+    world.run_for(Duration::from_millis(1));
+    world.network_mut().remove_rule(n3_is_mute);
+
+    let service = |world: &World| {
+        let settings = world.node(1).unwrap().consensus().settings();
+        settings
+            .is_complete()
+            .then(|| settings.service.format().number())
+    };
+    world.run_until(Duration::from_secs(1), |world| service(world).is_some());
+    assert_eq!(service(&world), Some(1));
+}
+
 /// Founds a cluster of this release, and returns the format of its first settings.
 fn founding_format(seed: u64, is_n3_down: bool) -> u8 {
     let program = Program::new(|| Sum::default().into_state_machine());

@@ -803,8 +803,9 @@ impl Leader {
 
     /// The newest format that this node and the followers that have answered it support. A silent
     /// founder doesn't count, or a slow disk would start the cluster with older rules.
-    pub(crate) fn founding_format(&self, now: Instant) -> Format {
-        let offers = self.followers().offers(now).filter_map(|(_, offer)| offer);
+    pub(crate) fn founding_format(&self) -> Format {
+        // One that has exited since still counts, like its clock reading in the leader's quorum.
+        let offers = self.followers().last_offers();
         offers.fold(self.offer.format, |format, offer| format.min(offer.format))
     }
 

@@ -134,6 +134,12 @@ impl Followers {
         now.since(last_heard_at) <= self.config.timing.election_min()
     }
 
+    /// The offers that followers have made, however long ago.
+    pub(crate) fn last_offers(&self) -> impl Iterator<Item = Offer> {
+        self.iter()
+            .filter_map(|follower| follower.reported().offer())
+    }
+
     /// Each follower's offer, or `None` if it has been silent for an election timeout and so may
     /// restart with a different build.
     pub(crate) fn offers(
