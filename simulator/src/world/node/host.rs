@@ -30,7 +30,7 @@ use crate::addresses::{
 };
 use crate::checkers::local_reads::LocalReads;
 use crate::checkers::process::ProcessCheckers;
-use crate::checkers::process::roles::{BeforeDatagram, RoleCheckers};
+use crate::checkers::process::roles::{BeforeDatagram, BeforeTimeout, RoleCheckers};
 use crate::checkers::restored::Restored;
 use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
@@ -790,12 +790,12 @@ impl Host {
         };
         let now = self.timer.local(now);
         let node = process.node_mut();
-        let was_transferring = node.consensus().is_transferring();
+        let before = BeforeTimeout::of(node);
         node.handle_timeout(now);
         node.probe_paths(now);
 
         let checkers = self.role_checkers.as_mut();
-        checkers.map_or(Ok(()), |it| it.check_timeout(now, node, was_transferring))
+        checkers.map_or(Ok(()), |it| it.check_timeout(now, node, before))
     }
 
     /// Tells the running process that the process `boot_id` of `member` has exited.

@@ -63,6 +63,23 @@ impl BeforeDatagram {
     }
 }
 
+/// The node's state just before it handles a timeout.
+#[derive(Clone, Copy, Debug)]
+pub struct BeforeTimeout {
+    is_transferring: bool,
+    has_diverged: bool,
+}
+
+impl BeforeTimeout {
+    /// Captures the state of `node`.
+    pub fn of(node: &Node) -> Self {
+        Self {
+            is_transferring: node.consensus().is_transferring(),
+            has_diverged: node.diverged_at().is_some(),
+        }
+    }
+}
+
 impl RoleCheckers {
     /// Creates the checkers for a process that starts at `now`.
     pub fn new(now: Instant, config: &NodeConfig) -> Self {
@@ -122,8 +139,8 @@ impl RoleCheckers {
         Ok(())
     }
 
-    /// Checks the node, which has just handled a timeout. `was_transferring` is from before that.
-    pub fn check_timeout(&mut self, now: Instant, node: &Node, was_transferring: bool) -> Result {
+    /// Checks the node, which has just handled a timeout.
+    pub fn check_timeout(&mut self, now: Instant, node: &Node, before: BeforeTimeout) -> Result {
         let is_tick = now >= self.next_tick_at;
         if is_tick {
             self.ticks += 1;
@@ -141,7 +158,9 @@ impl RoleCheckers {
             if is_tick {
                 leading.check_tick(now, self.ticks, node)?;
             }
-            if !was_transferring && node.consensus().is_transferring() {
+            // A diverged leader may hand over and repair its state in the same tick.
+            if !before.is_transferring && !before.has_diverged && node.consensus().is_transferring()
+            {
                 leading.check_handover(now, &self.timing, node)?;
             }
         }
