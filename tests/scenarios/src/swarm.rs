@@ -439,15 +439,16 @@ fn kept_seeds_are_clean() {
     // These runs predate the following features, which would change their schedules.
     let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot,\
                  impatience,late-requests,ambushes,late-clocks,late-restores,bugs,ordered,\
-                 waiting";
+                 waiting,few-keys";
     let older = KEPT
         .iter()
         .map(|seed| format!("--seed {seed} --without bundles,{later}"));
     let newer = KEPT_WITH_BUNDLES
         .iter()
         .map(|seed| format!("--seed {seed} --without {later}"));
+    let newest = KEPT_WITH_ALL.iter().map(|seed| format!("--seed {seed}"));
 
-    for case in older.chain(newer) {
+    for case in older.chain(newer).chain(newest) {
         let report = registers().run(&registers().parse(&case).unwrap());
         assert_eq!(
             report.verdict,
@@ -456,6 +457,11 @@ fn kept_seeds_are_clean() {
         );
     }
 }
+
+const KEPT_WITH_ALL: &[u64] = &[
+    // The checker blamed a diverged leader that handed over and repaired itself in the same tick.
+    935498685584,
+];
 
 const KEPT_WITH_BUNDLES: &[u64] = &[
     // Every node classified a bundle's operations, and only the new build recognized a read among

@@ -63,6 +63,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("small-buffers", |o| o.limits.small_buffers = false),
     feature("large-states", |o| o.service.large_states = false),
     feature("schemas", |o| o.service.schemas = None),
+    feature("few-keys", |o| o.service.few_keys = false),
     feature("panics", |o| o.service.panics = false),
     feature("damaged-state", |o| o.service.damaged_state = false),
     feature("laggards", |o| o.partitions.laggards = false),

@@ -784,6 +784,7 @@ impl Options {
             ("reminders", self.workload.reminders > 0.0),
             ("large-states", self.service.large_states),
             ("schemas", self.service.schemas.is_some()),
+            ("few-keys", self.service.has_few_keys()),
             ("panics", self.panics()),
             ("damaged-state", self.damages_state()),
             ("laggards", self.partitions.laggards),

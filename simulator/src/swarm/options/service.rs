@@ -4,11 +4,15 @@ use super::random::Sampler;
 use super::tables::Tables;
 use crate::WorldConfig;
 
+const FEW_KEYS_BYTES: u64 = 6_000;
+
 /// Service state and faults.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ServiceOptions {
     /// Makes the built-in simulation test a typed service instead of the registers.
     pub schemas: Option<Schemas>,
+    /// Nodes in memory start with room for only a few of the typed service's idempotency keys.
+    pub few_keys: bool,
     /// Makes the built-in service keep its state in a table.
     pub tables: Option<Tables>,
     /// Snapshots span several chunks.
@@ -30,6 +34,7 @@ impl ServiceOptions {
     pub(super) fn generate(sampler: Sampler) -> Self {
         Self {
             schemas: None,
+            few_keys: sampler.chance("few keys", 0.5),
             tables: Tables::generate(sampler),
             large_states: sampler.chance("large states", 0.4),
             time: if sampler.chance("busy", 0.1) {
@@ -48,7 +53,14 @@ impl ServiceOptions {
         }
     }
 
+    pub(super) fn has_few_keys(&self) -> bool {
+        self.few_keys && self.schemas.is_some()
+    }
+
     pub(super) fn configure(&self, config: &mut WorldConfig) {
+        if self.has_few_keys() {
+            config.node.settings.keys.derived = FEW_KEYS_BYTES;
+        }
         config.timer_delay = self.timer_delay;
         if let Some(tables) = self.tables {
             tables.configure(&mut config.node.limits.snapshots);
