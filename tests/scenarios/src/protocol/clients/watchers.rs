@@ -290,7 +290,11 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
             .network_mut()
             .block(Party::Client(WATCHER), Party::Node(leader));
         let mut watch = Watch::in_world(world);
-        watch.lose(0.2);
+        let mut events = 0;
+        watch.world.network_mut().lose_when(move |flight| {
+            events += u32::from(flight.what == "event");
+            flight.what == "event" && events % 20 == 0
+        });
         watch.publish(100, 3, 20);
         watch.finish_complete();
         assert_eq!(watch.world.leader(), Some(leader), "seals: {seals}");
