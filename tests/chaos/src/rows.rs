@@ -78,8 +78,13 @@ pub(super) struct Rows {
 impl Rows {
     /// Queues the first write of every row.
     pub(super) fn new(options: &ClientOptions, seed: u64) -> io::Result<Self> {
+        // Rows are independent. With an order, an outage would also make `submit` fail.
+        let options = ClientOptions {
+            ordered: false,
+            ..options.clone()
+        };
         let mut rows = Self {
-            client: PipelinedClient::connect(options).map_err(io::Error::other)?,
+            client: PipelinedClient::connect(&options).map_err(io::Error::other)?,
             rng: stream(seed, "rows", 0),
             rows: vec![Row::default(); ROWS],
             queue: VecDeque::new(),

@@ -95,7 +95,8 @@ impl<S: Interface> PipelinedClient<S> {
     /// [`classify`](Interface::classify) decides whether it is sent as a read or a write.
     ///
     /// # Errors
-    /// [`QueueFull`](CallErrorKind::QueueFull) if too many operations are waiting, or
+    /// [`QueueFull`](CallErrorKind::QueueFull) if too many operations are waiting, or if earlier
+    /// ordered writes are stuck or have failed. Also
     /// [`RequestTooLarge`](CallErrorKind::RequestTooLarge). The operation isn't executed and
     /// produces no completion.
     pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {

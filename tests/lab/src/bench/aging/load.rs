@@ -68,6 +68,11 @@ pub(super) struct Load {
 
 impl Load {
     pub(super) fn start(workload: Workload, shape: Shape, options: ClientOptions) -> Self {
+        // The fill overloads the cluster, which would refuse ordered writes.
+        let options = ClientOptions {
+            ordered: false,
+            ..options
+        };
         let shared = Arc::<Shared>::default();
         let requests = Requests::new(workload, shape);
         let fill_len = requests.fill_len();
