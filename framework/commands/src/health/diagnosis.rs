@@ -187,7 +187,10 @@ fn waiting_finding(node: &Activity) -> Finding {
 fn check_divergence(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let (severity, what) = if let Some(index) = node.now.diverged_at {
-        let what = format!("the state of n{id} differs from the majority's at entry {index}");
+        let what = match node.now.halted {
+            Some(_) => format!("n{id} has panicked, and needs another member's state"),
+            None => format!("the state of n{id} differs from the majority's at entry {index}"),
+        };
         (Critical, what)
     } else if let Some(index) = node.now.disputed_at {
         let what = format!("n{id} finds no majority for any state at entry {index}");

@@ -163,6 +163,11 @@ pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
         "This entry changes the version. Read the log, and install a binary whose migration or \
          `upgraded` is fixed."
             .to_owned()
+    } else if report.diverged_at.is_some() {
+        // A client may have been told that the entry succeeded, so it must not be skipped.
+        "It continues once it has fetched another member's state. If no member has one, start a \
+         fixed build, or restore a backup."
+            .to_owned()
     } else {
         format!(
             "Read the log, and start or remove any missing member. If all nodes have panicked and \

@@ -197,7 +197,7 @@ fn a_service_that_panics() {
     let cluster = MonitoredCluster::of_threads();
     // The reload after the first verdict panics on entries that stand.
     cluster.inject(&[1, 2, 3], Fault::Panics);
-    cluster.expect_finding("NotServing", "cluster skip", &[]);
+    cluster.expect_finding("NotServing", "start a fixed build", &["ReplicaDiverged"]);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn a_service_that_panics() {
 fn a_service_that_hangs_on_all_nodes() {
     let cluster = MonitoredCluster::of_threads();
     let hang = cluster.hang();
-    cluster.expect_finding("NotServing", "has executed nothing for", &[]);
+    cluster.expect_finding("NotServing", "The service has been in one call for", &[]);
     drop(hang);
     cluster.wait_until_healthy();
 }

@@ -200,9 +200,11 @@ fn describe_divergence(report: &StatusReport) -> Vec<String> {
         } else {
             "fetches a fresh state"
         };
-        lines.push(format!(
-            "n{node} differs from the majority at entry {index}, and {repair}"
-        ));
+        let cause = match report.halted {
+            Some(_) => "has panicked on",
+            None => "differs from the majority at",
+        };
+        lines.push(format!("n{node} {cause} entry {index}, and {repair}"));
     }
     if let Some(index) = report.disputed_at {
         lines.push(format!(
