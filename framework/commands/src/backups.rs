@@ -19,8 +19,11 @@ use crate::partitioned_kv;
 use crate::progress::ProgressBar;
 
 /// A storage error's own message has advice that only applies to nodes.
-pub(crate) fn read_failure(error: StorageError) -> Failure {
-    Failure::new(RestoreNodeError::from(error))
+pub(crate) fn read_failure(path: &Path) -> impl FnOnce(StorageError) -> Failure {
+    move |error| {
+        let error = RestoreNodeError::from(error);
+        Failure::new(format!("cannot read {}: {error}", path.display()))
+    }
 }
 
 /// How an offline command verifies the files it reads.

@@ -225,7 +225,7 @@ fn client_key(config: &ClusterConfig) -> Option<ClientKey> {
 
 /// Returns the latest backup at `path`.
 fn latest_backup(path: &Path) -> Result<Backup, Failure> {
-    let backups = Backup::list(&files(), path).map_err(read_failure)?;
+    let backups = Backup::list(&files(), path).map_err(read_failure(path))?;
 
     let pick_latest_of_several = false;
     match choose(&backups, pick_latest_of_several) {

@@ -110,7 +110,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         verify(key_source, &args.backup)?
     };
 
-    let all_backups = Backup::list(&files(), &args.backup).map_err(read_failure)?;
+    let all_backups = Backup::list(&files(), &args.backup).map_err(read_failure(&args.backup))?;
     let backup = choose_backup(&all_backups, args.latest)?;
     mention_later_entries(&args.backup, backup);
     let revoked = revocations_in(backup)?;
@@ -148,7 +148,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .and_then(partitioned_kv::convert)
         .map_err(conversion_failure)?;
     let path = &converted.as_ref().map_or(backup, |it| &it.backup).path;
-    let open_backup = || FileSnapshotStore::inspect(&files(), path).map_err(read_failure);
+    let open_backup = || FileSnapshotStore::inspect(&files(), path).map_err(read_failure(path));
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
         let name = args.app.as_deref().or(service);
@@ -199,7 +199,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 /// Returns the revocations that the restored cluster starts with. Metadata that can't be parsed is
 /// left for the restore to report.
 fn revocations_in(backup: &Backup) -> Result<Vec<Revocation>, Failure> {
-    let opened = backup.read(&files()).map_err(read_failure)?;
+    let opened = backup.read(&files()).map_err(read_failure(&backup.path))?;
     let meta = SnapshotMeta::parse(&opened.meta);
     Ok(meta.map(|meta| meta.settings.revoked).unwrap_or_default())
 }

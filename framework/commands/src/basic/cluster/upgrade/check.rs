@@ -158,10 +158,11 @@ fn load_config_and_backup(
         None => ClusterConfig::default(),
     };
 
-    let backups = Backup::list(&files(), path).map_err(read_failure)?;
+    let backups = Backup::list(&files(), path).map_err(read_failure(path))?;
     let any_timeline = true;
     let backup = restore::choose_backup(&backups, any_timeline)?;
-    let store = FileSnapshotStore::inspect(&files(), &backup.path).map_err(read_failure)?;
+    let store =
+        FileSnapshotStore::inspect(&files(), &backup.path).map_err(read_failure(&backup.path))?;
     let state = StoredState::of_backup(store).map_err(Failure::new)?;
     Ok((config, state))
 }
