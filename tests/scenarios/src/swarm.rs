@@ -461,6 +461,8 @@ fn kept_seeds_are_clean() {
 const KEPT_WITH_ALL: &[u64] = &[
     // The checker blamed a diverged leader that handed over and repaired itself in the same tick.
     935498685584,
+    // An alarm was set aside for one that had panicked, and that a write had then moved.
+    672511034197,
 ];
 
 const KEPT_WITH_BUNDLES: &[u64] = &[

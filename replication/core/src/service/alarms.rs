@@ -107,7 +107,15 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     /// Cancels the alarm for `key`, and returns whether there was one.
     pub fn cancel<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> bool {
         let alarm = self.alarms.delete(key);
-        alarm.is_some_and(|alarm| self.queue.delete(&(alarm.turn, key.to_owned())).is_some())
+        let limit = alarm.and_then(|alarm| self.queue.delete(&(alarm.turn, key.to_owned())));
+        // This alarm may have just panicked alone, and `isolate` would blame the one behind it.
+        if limit.is_some_and(|limit| limit < BATCH_MAX) {
+            let head = self.queued(Turn::Rings).next();
+            if let Some((place, 1)) = head {
+                self.queue.put(&place, &2);
+            }
+        }
+        limit.is_some()
     }
 
     /// Returns the time of the alarm for `key`, unless it has rung or was cancelled.
@@ -206,7 +214,8 @@ impl<K: Message + Ord + Clone> Alarms<K> {
     }
 
     /// Splits the alarms of a run that has panicked, or returns the key and time of the only one.
-    /// They are still at the head of the queue, because time only adds alarms behind them.
+    /// Unless a write has changed them, they are still at the head of the queue, because time only
+    /// adds alarms behind them.
     fn isolate(&mut self, now: UnixTime) -> Option<(String, UnixTime)> {
         let (batch, was_alone) = self.take_batch(now);
         // Each failure costs a rollback, and each batch a log entry. This keeps both few.
@@ -449,6 +458,19 @@ mod tests {
         service.run_for(SECOND + SECOND / 2, |key| *key == 70);
         assert_eq!(service.rung.len(), 127);
         assert!(service.runs <= 30, "{}", service.runs);
+    }
+
+    #[test]
+    fn an_alarm_is_not_blamed_for_one_that_has_panicked_and_was_then_cancelled() {
+        let mut service = Service::default();
+        (1..=3).for_each(|key| service.set(0, key, SECOND));
+        // The batch fails, is split, and then its first alarm fails alone.
+        service.run_for(SECOND + Duration::from_micros(1_500), |key| *key == 1);
+        assert_eq!(service.runs, 3);
+
+        assert!(service.alarms[0].cancel(&1));
+        service.run_for(SECOND / 100, |key| *key == 1);
+        assert!(service.rung.iter().map(|(key, _)| *key).eq([2, 3]));
     }
 
     #[test]
