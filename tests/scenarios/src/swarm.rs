@@ -463,6 +463,8 @@ const KEPT_WITH_ALL: &[u64] = &[
     935498685584,
     // An alarm was set aside for one that had panicked, and that a write had then moved.
     672511034197,
+    // A leader with an unlisted build demanded a new snapshot, which no member could take.
+    18442244655819489248,
 ];
 
 const KEPT_WITH_BUNDLES: &[u64] = &[

@@ -287,6 +287,31 @@ fn a_member_with_a_fixed_build_that_needs_a_snapshot_does_not_block_the_verdict(
     assert_eq!(notes(&mut s), Vec::from_iter(1..=10));
 }
 
+/// The new build takes no snapshot until it's listed, and the quorum for that includes the member.
+#[test]
+fn a_leader_with_a_new_build_brings_a_member_up_to_date_from_its_old_snapshot() {
+    let mut s = cluster(Kind::Typed, |config| {
+        config.node.limits.retention.entries_max = 2;
+    });
+    let [leader, behind, lost] = s.cast();
+    s.node_mut(behind).kill();
+    s.run_for(40 * SECOND);
+    for note in 1..=20 {
+        call(&mut s, Note(note));
+        if note == 5 || note == 10 {
+            assert!(s.node_mut(leader).take_snapshot());
+        }
+        s.run_for(SECOND / 10);
+    }
+
+    s.node_mut(lost).kill();
+    s.node_mut(leader).restart_with(FIXED);
+    s.node_mut(behind).start();
+    assert_eq!(call(&mut s, Note(21)), noted(21));
+    assert_eq!(call(&mut s, Has(20)), flag(true));
+    assert!(s.counters(leader).snapshots_offered > 0);
+}
+
 /// The second time, the member is also asked to save that state, and restarts again.
 #[test]
 fn a_member_that_restarts_with_a_fixed_build_before_the_verdict_shows_no_result() {

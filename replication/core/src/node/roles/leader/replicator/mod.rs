@@ -76,7 +76,7 @@ impl Replicator {
             next_shared_index: last + 1,
             heartbeats: Heartbeats::new(now),
             commit_notices: CommitNotices::default(),
-            snapshot_floor: SnapshotFloor::new(applied),
+            snapshot_floor: SnapshotFloor::new(config.build, applied),
         }
     }
 

@@ -5,14 +5,16 @@ use crate::id::LogIndex;
 
 #[derive(Debug)]
 pub(super) struct SnapshotFloor {
+    build: u64,
     applied: LogIndex,
     /// Whether the local service has panicked, after which the node takes no snapshots.
     is_halted: bool,
 }
 
 impl SnapshotFloor {
-    pub(super) fn new(applied: LogIndex) -> Self {
+    pub(super) fn new(build: u64, applied: LogIndex) -> Self {
         Self {
+            build,
             applied,
             is_halted: false,
         }
@@ -40,8 +42,9 @@ impl SnapshotFloor {
             log.settings_at(self.applied).version_since
         };
 
-        // Halted nodes only have their old snapshots, from which the WAL has to continue.
-        let first = if self.is_halted {
+        // Halted nodes only have their old snapshots, from which the WAL has to continue. So do
+        // new builds until they are listed, and that commit may need this follower.
+        let first = if self.is_halted || !log.settings().names_build(self.build) {
             log.oldest()
         } else {
             log.first()
