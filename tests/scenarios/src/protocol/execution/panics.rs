@@ -304,6 +304,12 @@ fn a_leader_with_a_new_build_brings_a_member_up_to_date_from_its_old_snapshot() 
         s.run_for(SECOND / 10);
     }
 
+    // The leader can't even propose its build while another settings entry is uncommitted.
+    s.node_mut(lost).pause();
+    s.cluster_mut()
+        .command(|node, now| node.change_setting(now, "seed", 7))
+        .unwrap();
+    s.run_for(10 * MS);
     s.node_mut(lost).kill();
     s.node_mut(leader).restart_with(FIXED);
     s.node_mut(behind).start();
