@@ -314,7 +314,7 @@ fn a_leader_with_a_new_build_brings_a_member_up_to_date_from_its_old_snapshot() 
     s.node_mut(leader).restart_with(FIXED);
     s.node_mut(behind).start();
     assert_eq!(call(&mut s, Note(21)), noted(21));
-    assert_eq!(call(&mut s, Has(20)), flag(true));
+    assert_eq!(call(&mut s, Has(20)), noted(20));
     assert!(s.counters(leader).snapshots_offered > 0);
 }
 
