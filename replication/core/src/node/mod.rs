@@ -725,9 +725,6 @@ impl Node {
         handlers::verdicts::throttle_culprit(parts);
         parts.execution.handle_halted(halt, &mut parts.out);
         parts.leave_fast_path();
-        if let Some(leader) = &mut parts.leader {
-            leader.set_halted(halt.is_some());
-        }
         if halt.is_some() {
             handlers::verdicts::report(parts);
         }

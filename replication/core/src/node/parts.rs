@@ -354,7 +354,7 @@ impl Parts {
                 &self.peers,
                 &self.bodies,
             ));
-            leader.set_halted(self.execution.halted_at().is_some());
+            leader.set_last_saved(self.snapshots.last_saved(raft.log(), &self.execution));
             if let Some(suspected) = self.election.suspected_leader() {
                 leader.inherit_replies_from(now, suspected, raft.log(), self.out.cluster());
             }

@@ -167,6 +167,10 @@ fn tick(parts: &mut Parts) {
 
     parts.execution.tick();
     verdicts::report(parts);
+    if let Some(leader) = &mut parts.leader {
+        let log = parts.replica.raft().log();
+        leader.set_last_saved(parts.snapshots.last_saved(log, &parts.execution));
+    }
     stored_state::tick(parts);
     parts
         .scrubber

@@ -173,6 +173,13 @@ impl Snapshots {
             .fold(self.catalog.newest_index(), LogIndex::max)
     }
 
+    /// Returns the index of the newest saved state, if the next one has to wait for a repair, or for
+    /// the commit of a verdict or of our build.
+    pub(super) fn last_saved(&self, log: &Log, execution: &Execution) -> Option<LogIndex> {
+        let is_blocked = !execution.is_healthy() || !knows_skips(log, execution);
+        is_blocked.then(|| self.catalog.newest_index())
+    }
+
     pub(super) fn register(&mut self, now: Instant, info: SnapshotInfo) {
         self.catalog.insert(info);
         if self.config.durable {
@@ -1048,13 +1055,17 @@ impl Snapshots {
     }
 }
 
+/// Until we've dispatched the decision to skip an entry, we may have executed that entry. A node
+/// that loads a snapshot from then couldn't tell, and so assumes that we have.
+///
+/// Other settings don't count: their commit may need a follower that waits for this snapshot.
+fn knows_skips(log: &Log, execution: &Execution) -> bool {
+    !log.has_later_decision(execution.dispatched()) && !execution.may_lack_verdicts(log)
+}
+
 /// Whether the state at the dispatched index may be saved.
 fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
-    // Until we've dispatched the decision to skip an entry, we may have executed that entry.
-    // Other settings don't count: their commit may need a follower that waits for this snapshot.
-    // A node that loads the snapshot couldn't tell, and so assumes that we have.
-    let knows_skips = !log.has_later_decision(index) && !execution.may_lack_verdicts(log);
     // The metadata needs the entries around the index, which may not be in memory during a replay.
     let is_in_memory = index + 1 >= log.first();
 
@@ -1063,7 +1074,10 @@ fn can_freeze_state(log: &Log, execution: &Execution) -> bool {
     is_in_memory
         && !guard!("snapshot-of-unsound-state", !execution.is_healthy())
         && !guard!("snapshot-of-unverified-replay", !execution.is_verified())
-        && !guard!("snapshot-before-skip-decision", !knows_skips)
+        && !guard!(
+            "snapshot-before-skip-decision",
+            !knows_skips(log, execution)
+        )
         && !guard!(
             "snapshot-before-version-change",
             log.precedes_version(index)

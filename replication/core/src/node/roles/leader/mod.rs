@@ -375,8 +375,9 @@ impl Leader {
         self.replicator.handle_applied(index);
     }
 
-    pub(crate) fn set_halted(&mut self, is_halted: bool) {
-        self.replicator.set_halted(is_halted);
+    /// Names our newest saved state while we can't save another, or else `None`.
+    pub(crate) fn set_last_saved(&mut self, index: Option<LogIndex>) {
+        self.replicator.set_last_saved(index);
     }
 
     /// Counts a client packet that was addressed to all nodes and is meant for the log.

@@ -76,7 +76,7 @@ impl Replicator {
             next_shared_index: last + 1,
             heartbeats: Heartbeats::new(now),
             commit_notices: CommitNotices::default(),
-            snapshot_floor: SnapshotFloor::new(config.build, applied),
+            snapshot_floor: SnapshotFloor::new(applied),
         }
     }
 
@@ -92,8 +92,8 @@ impl Replicator {
         self.snapshot_floor.set_applied(index);
     }
 
-    pub(crate) fn set_halted(&mut self, is_halted: bool) {
-        self.snapshot_floor.set_halted(is_halted);
+    pub(crate) fn set_last_saved(&mut self, index: Option<LogIndex>) {
+        self.snapshot_floor.set_last_saved(index);
     }
 
     /// Records that a follower's process has exited. It gets no retransmissions or reply
