@@ -62,6 +62,7 @@ pub(super) fn handle_report(parts: &mut Parts, from: MemberId, report: Execution
 
     if let Execution::Halted(failed) = report.execution
         && leader.stands(
+            from,
             &failed,
             parts.execution.applied_as_decided(raft.log()),
             raft,

@@ -306,7 +306,9 @@ impl Follower {
                 cx.counters().appends_dropped_log_full += 1;
                 tracing::trace!(append.prev, accepted, "dropping entries: the log is full");
             }
-            if accepted == 0 {
+            // Without a new leader's probe, we could neither acknowledge nor commit what we have.
+            let verifies = (raft.verified() + 1..=raft.log().last()).contains(&append.prev);
+            if accepted == 0 && !verifies {
                 return None;
             }
             append.entries.0.truncate(accepted);
@@ -1553,6 +1555,22 @@ mod tests {
             count_accepted_when_full(&next_term, parts.replica.raft().log()),
             1
         );
+    }
+
+    #[test]
+    fn a_full_log_is_verified_by_the_probe_of_a_new_leader() {
+        let (mut parts, mut follower) = following(|_| {});
+        deliver(&mut parts, &mut follower, append(0, blanks(3)));
+        let mut probe = |parts: &mut Parts| {
+            let (probe, is_full) = (append(3, blanks(1)), true);
+            let prepared =
+                follower.prepare_append(probe, is_full, &mut parts.bodies, context!(parts, START));
+            prepared.map(|(prefix, _)| prefix.last())
+        };
+
+        assert_eq!(probe(&mut parts), None);
+        parts.step(|raft| raft.step_heartbeat(member(3), 2));
+        assert_eq!(probe(&mut parts), Some(3));
     }
 
     #[test]

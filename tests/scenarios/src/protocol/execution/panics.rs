@@ -287,6 +287,38 @@ fn a_member_with_a_fixed_build_that_needs_a_snapshot_does_not_block_the_verdict(
     assert_eq!(notes(&mut s), Vec::from_iter(1..=10));
 }
 
+/// The settings only list the last 16 verdicts.
+#[test]
+fn a_member_that_has_missed_a_compacted_verdict_is_not_told_that_the_call_stands() {
+    let mut s = cluster(Kind::Typed, |config| {
+        config.node.durable = false;
+        config.node.limits.retention.entries_max = 2;
+    });
+    let [_, late, _] = s.cast();
+    let reports = s.hold("execution_report");
+    s.client(0).begin(Trip(0));
+    until_all_halt(&mut s);
+    s.run_for(10 * MS);
+    let cut = s.lose("append|heartbeat|behind|stands").to(late);
+    s.release(&reports);
+    assert_eq!(end(&mut s), End::Dropped);
+
+    let silence = s.lose("execution_report|append_ack").from(late);
+    s.run_for(40 * SECOND);
+    for note in 1..=20 {
+        assert_eq!(call(&mut s, Trip(note)), End::Presumed);
+    }
+    call(&mut s, Note(21));
+
+    let chunks = s.hold("snapshot_chunk");
+    s.stop(&cut);
+    s.stop(&silence);
+    s.run_for(SECOND / 10);
+    s.release(&chunks);
+    assert_eq!(notes(&mut s), [21]);
+    assert_eq!(s.counters(late).states_abandoned, 0);
+}
+
 /// The new build takes no snapshot until it's listed, and the quorum for that includes the member.
 #[test]
 fn a_leader_with_a_new_build_brings_a_member_up_to_date_from_its_old_snapshot() {

@@ -147,12 +147,13 @@ impl Leader {
     /// See [`Verdicts::stands`].
     pub(crate) fn stands(
         &self,
+        reporter: MemberId,
         failed: &FailedCalls,
         applied: Option<LogIndex>,
         raft: &Consensus,
     ) -> bool {
         self.verdicts
-            .stands(failed, applied, self.followers(), raft)
+            .stands(reporter, failed, applied, self.followers(), raft)
     }
 
     /// See [`Verdicts::decide`].

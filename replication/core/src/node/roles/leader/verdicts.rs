@@ -83,10 +83,11 @@ impl Verdicts {
         })
     }
 
-    /// Whether a member has executed the entry that `failed` is about, in a way that its reporter
+    /// Whether a member has executed the entry that `failed` is about, in a way that `reporter`
     /// can't follow. `applied` is our own index, unless a verdict rejects our state.
     pub(super) fn stands(
         &self,
+        reporter: MemberId,
         failed: &FailedCalls,
         applied: Option<LogIndex>,
         followers: &Followers,
@@ -104,12 +105,17 @@ impl Verdicts {
             applied_by(*member) >= Some(failed.index)
                 && self.execution_of(*member) != Execution::Diverged
         };
-        // The settings may still list a verdict that has been compacted.
+        // We forget a verdict when we compact it. A member that hasn't got that far gets a snapshot.
+        let knows_compacted = followers
+            .get(reporter)
+            .is_none_or(|it| it.reported().commit() + 1 >= raft.log().oldest());
+        // After a restart, only the settings may have a verdict whose entry is still in the WAL.
         let listed = raft.settings().skipped.get(&failed.index).copied();
-        let verdict = listed.unwrap_or_else(|| raft.log().skip_at(failed.index, LogIndex::MAX));
+        let known = listed.unwrap_or_else(|| raft.log().skip_at(failed.index, LogIndex::MAX));
         // Until we've committed an entry, an earlier leader's verdict could still take effect.
         raft.has_committed_in_term()
-            && failed.verdict == verdict
+            && knows_compacted
+            && [Skip::default(), failed.verdict].contains(&known)
             && raft.membership().members.keys().any(has_executed)
     }
 

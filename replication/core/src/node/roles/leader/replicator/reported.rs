@@ -13,6 +13,7 @@ use crate::node::roles::leader::upgrade::Offer;
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     applied: LogIndex,
+    commit: LogIndex,
     service_wait: Duration,
     disk_size: Option<u64>,
     key_epochs: KeyEpochs,
@@ -23,6 +24,11 @@ pub(crate) struct Reported {
 impl Reported {
     pub(crate) fn applied(&self) -> LogIndex {
         self.applied
+    }
+
+    /// The highest index that the follower has known to be committed.
+    pub(crate) fn commit(&self) -> LogIndex {
+        self.commit
     }
 
     /// Size of the follower's file system in bytes.
@@ -61,6 +67,7 @@ impl Reported {
 
         // This can regress: a restarted node replays its log, and makes a poor replier meanwhile.
         self.applied = ack.applied;
+        self.commit = self.commit.max(ack.commit);
 
         if ack.version > 0 {
             self.offer = Some(Offer {
