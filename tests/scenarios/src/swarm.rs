@@ -465,6 +465,10 @@ const KEPT_WITH_ALL: &[u64] = &[
     672511034197,
     // A leader with an unlisted build demanded a new snapshot, which no member could take.
     18442244655819489248,
+    // A leader had compacted a verdict, and told a member that had missed it that the call stands.
+    756893083016,
+    // The checker took a late Installed, which the leader had rejected, for a sign of life.
+    268447960685,
 ];
 
 const KEPT_WITH_BUNDLES: &[u64] = &[

@@ -118,14 +118,20 @@ impl Leading {
     }
 
     /// Checks a transfer that the leader has started on a timeout, and so by its own decision.
-    pub(super) fn check_handover(&self, now: Instant, timing: &Timing, node: &Node) -> Result {
+    pub(super) fn check_handover(
+        &self,
+        now: Instant,
+        timing: &Timing,
+        has_diverged: bool,
+        node: &Node,
+    ) -> Result {
         let (applied, applied_at) = self.applied;
         // Both sides sample at their own ticks, so they may disagree slightly on a duration.
         let limit = timing.stuck_after.mul_f64(0.9);
         let is_slow = now.since(applied_at) >= limit || self.disk_wait >= limit;
         let has_reason = (is_slow && self.reports.highest_applied() > applied)
             || self.reports.missed_requests() >= MISSED_REQUESTS_MIN
-            || node.diverged_at().is_some();
+            || has_diverged;
 
         let rule = "a leader may hand over by itself only if it's deaf, has diverged, or is stuck \
                     behind a follower \

@@ -133,7 +133,7 @@ impl RoleCheckers {
             }
             if let Some(leading) = &mut self.leading {
                 let reports = leading.reports_mut();
-                reports.on_accepted(now, self.ticks, envelope.from, &message);
+                reports.on_accepted(now, self.ticks, node, envelope.from, &message);
             }
         }
         Ok(())
@@ -158,10 +158,10 @@ impl RoleCheckers {
             if is_tick {
                 leading.check_tick(now, self.ticks, node)?;
             }
-            // A diverged leader may hand over and repair its state in the same tick.
-            if !before.is_transferring && !before.has_diverged && node.consensus().is_transferring()
-            {
-                leading.check_handover(now, &self.timing, node)?;
+            if !before.is_transferring && node.consensus().is_transferring() {
+                // A leader may diverge, or repair its state, in the tick in which it hands over.
+                let has_diverged = before.has_diverged || node.diverged_at().is_some();
+                leading.check_handover(now, &self.timing, has_diverged, node)?;
             }
         }
         Ok(())

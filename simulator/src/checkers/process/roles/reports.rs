@@ -48,12 +48,17 @@ impl Reports {
         &mut self,
         at: Instant,
         tick: u64,
+        node: &Node,
         from: MemberId,
         message: &Message,
     ) {
+        let log = node.consensus().log();
         match message {
             Message::AppendAck(ack) => self.record_progress(from, ack.matched, ack.applied),
-            Message::Installed(installed) => self.record_progress(from, installed.index, 0),
+            // It only acknowledges a snapshot whose last entry the leader can check.
+            Message::Installed(it) if log.term_at(it.index) == Some(it.term) => {
+                self.record_progress(from, it.index, 0);
+            }
             // The aggregator may repeat old indexes, so they are no sign of life.
             Message::AggCommit(commit) => {
                 for member in &commit.members {
