@@ -20,10 +20,11 @@ use crate::progress::ProgressBar;
 
 /// A storage error's own message has advice that only applies to nodes.
 pub(crate) fn read_failure(path: &Path) -> impl FnOnce(StorageError) -> Failure {
-    move |error| {
-        let error = RestoreNodeError::from(error);
-        Failure::new(format!("cannot read {}: {error}", path.display()))
-    }
+    move |error| unreadable(path, &RestoreNodeError::from(error))
+}
+
+fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> Failure {
+    Failure::new(format!("cannot read {}: {error}", path.display())).quoting()
 }
 
 /// How an offline command verifies the files it reads.
@@ -238,7 +239,7 @@ pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineEr
     if stop.load(Ordering::Relaxed) {
         return Failure::interrupted();
     }
-    let failure = Failure::new(format!("cannot read {}: {error}", backup.path.display())).quoting();
+    let failure = unreadable(&backup.path, error);
     match error {
         OfflineError::Load(ArchiveError::Storage(StorageError::Full(_))) => {
             failure.todo(TMPDIR_ADVICE)

@@ -200,9 +200,9 @@ fn describe_divergence(report: &StatusReport) -> Vec<String> {
         } else {
             "fetches a fresh state"
         };
-        let cause = match report.halted {
-            Some(_) => "has panicked on",
-            None => "differs from the majority at",
+        let (cause, index) = match report.halted {
+            Some(halted) => ("has panicked on", halted),
+            None => ("differs from the majority at", index),
         };
         lines.push(format!("n{node} {cause} entry {index}, and {repair}"));
     }
