@@ -181,15 +181,12 @@ fn a_missed_bound_fails_our_own_runs_but_not_those_of_a_user() {
 
 #[test]
 fn a_run_continues_past_a_missed_bound_and_finds_an_endless_stall() {
-    let report = find_verdict(&registers(), Mutation::MessagesNotRetransmitted, "liveness");
+    // This seed loses an event in the main phase. Other phases have other bounds.
+    let mutation = Mutation::MessagesNotRetransmitted;
+    let report = run_mutated(&registers(), 6, mutation);
     let missed = report.missed_bound.expect("the bound is missed first");
-    // The bound depends on the phase in which the recorded seed loses an event.
-    let is_earlier = |bound| missed.what.starts_with(bound);
-    assert!(
-        is_earlier("after 20s, ") || is_earlier("after 35s, "),
-        "{}",
-        missed.what
-    );
+    assert!(missed.what.starts_with("after 20s, "), "{}", missed.what);
+    assert_eq!(report.verdict.name(), "liveness");
     assert!(
         report.verdict.to_string().contains("after 60s, "),
         "{}",

@@ -13,6 +13,7 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::streams::scramble;
 use crate::swarm::options::Options;
+use crate::swarm::options::service::FEW_KEYS_BYTES;
 
 /// `limits.reply_max` values around the size of the test service's largest reply. None exceeds the
 /// default, so the service's largest event is always over the limit.
@@ -22,7 +23,7 @@ const REPLY_LIMITS: [u64; 4] = [16_384, 51_999, 52_000, 65_536];
 const CACHE_LIMITS: [u64; 3] = [70_000, 200_000, 64 << 20];
 
 /// `limits.idempotency_bytes_max` values that fit a few keys, dozens, or all.
-const KEY_BUDGETS: [u64; 4] = [6_000, 12_000, 16_000, 0];
+const KEY_BUDGETS: [u64; 4] = [FEW_KEYS_BYTES, 12_000, 16_000, 0];
 
 /// Issues a random settings command and checks its effect. Also gives a random host's next process
 /// session limits that differ from the log's.

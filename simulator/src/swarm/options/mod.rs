@@ -20,7 +20,7 @@ mod processes;
 mod random;
 mod schedule;
 mod security;
-mod service;
+pub(crate) mod service;
 mod sessions;
 mod tables;
 mod upgrade;

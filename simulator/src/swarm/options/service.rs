@@ -4,14 +4,15 @@ use super::random::Sampler;
 use super::tables::Tables;
 use crate::WorldConfig;
 
-const FEW_KEYS_BYTES: u64 = 6_000;
+/// A `limits.idempotency_bytes_max` that fits only a few keys.
+pub(crate) const FEW_KEYS_BYTES: u64 = 6_000;
 
 /// Service state and faults.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ServiceOptions {
     /// Makes the built-in simulation test a typed service instead of the registers.
     pub schemas: Option<Schemas>,
-    /// Nodes in memory start with room for only a few of the typed service's idempotency keys.
+    /// Nodes in memory remember only a few of the typed service's idempotency keys.
     pub few_keys: bool,
     /// Makes the built-in service keep its state in a table.
     pub tables: Option<Tables>,

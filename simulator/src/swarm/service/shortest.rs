@@ -46,6 +46,7 @@ pub(super) fn shortest_reproduction(
     let mut trial = Trial {
         plan,
         log,
+        outline: log.outline(),
         finding,
         cost: 0,
     };
@@ -107,6 +108,7 @@ pub(super) fn minimize<T: Clone>(
 struct Trial<'a> {
     plan: &'a Plan,
     log: &'a Executed,
+    outline: Executed,
     finding: &'a Finding,
     cost: usize,
 }
@@ -131,12 +133,11 @@ impl<'a> Trial<'a> {
         self.cost += (calls.len() + 10) * copies.len();
         let mut lines = Vec::new();
         let mut opened = BTreeSet::new();
-        let log = self.log.outline();
         let mut token = 0;
 
         for &call in calls {
             for copy in &mut copies {
-                copy.advance(call, &log).ok()?;
+                copy.advance(call, &self.outline).ok()?;
             }
             let recorded = call.context;
             let context = QueryContext::at(recorded.index())

@@ -14,6 +14,7 @@ use hovercraft_core::service::{
 use hovercraft_core::{
     Class, Context, IntoStateMachine, Mode, NodeId, QueryContext, Reply, Service, StateMachine,
 };
+use lab::Scenario;
 use prerequisites::sample;
 use r2p2::client::Outcome;
 use serde::{Deserialize, Serialize};
@@ -688,24 +689,19 @@ fn a_leader_of_the_next_release_founds_a_cluster_that_a_majority_of_earlier_buil
 /// The exited founder's clock reading completes the leader's quorum, so its format must count too.
 #[test]
 fn an_earlier_build_that_answers_and_then_exits_still_limits_the_founding_format() {
-    let mut config = config_of(1, 5);
-    config.node.durable = true;
     let program = || Program::new(|| Sum::default().into_state_machine());
-    let mut world = World::with_builds(config, vec![program().of_previous_release(), program()]);
-    world.node_mut(1).restart_with(1);
-    world.node_mut(3).restart_with(1);
+    let programs = vec![program().of_previous_release(), program()];
+    let mut s = Scenario::cluster(5).durable().of_programs(programs);
+    s.node_mut(1).restart_with(1);
+    s.node_mut(3).restart_with(1);
 
-    let mut network = world.network_mut();
-    network.lose_when(|flight| flight.what == "vote" && flight.from != Party::Node(1));
-    let [n3_is_mute, ..] = [3, 4, 5].map(|id| {
-        network
-            .lose_when(move |flight| flight.what == "append_ack" && flight.from == Party::Node(id))
-    });
-    assert!(world.run_until(Duration::from_secs(5), |world| world.leader() == Some(1)));
-    world.run_for(Duration::from_millis(5));
-    world.node_mut(2).kill();
-    world.run_for(Duration::from_millis(1));
-    world.network_mut().remove_rule(n3_is_mute);
+    s.lose("vote").not_from(1);
+    let [n3_is_mute, ..] = [3, 4, 5].map(|id| s.lose("append_ack").from(id));
+    s.until("n1 leads", |world| world.leader() == Some(1));
+    s.run_for(Duration::from_millis(5));
+    s.node_mut(2).kill();
+    s.run_for(Duration::from_millis(1));
+    s.stop(&n3_is_mute);
 
     let service = |world: &World| {
         let settings = world.node(1).unwrap().consensus().settings();
@@ -713,8 +709,8 @@ fn an_earlier_build_that_answers_and_then_exits_still_limits_the_founding_format
             .is_complete()
             .then(|| settings.service.format().number())
     };
-    world.run_until(Duration::from_secs(1), |world| service(world).is_some());
-    assert_eq!(service(&world), Some(1));
+    s.until("the cluster is founded", |world| service(world).is_some());
+    assert_eq!(service(&s), Some(1));
 }
 
 /// Founds a cluster of this release, and returns the format of its first settings.
