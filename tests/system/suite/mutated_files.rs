@@ -121,7 +121,14 @@ fn forged_backup(rng: &mut SmallRng, keys: &Keys, backup: &Path, to: &Path) {
         for _ in 0..10 {
             let changed = mutate(rng, &genuine, &[]);
             fs::write(&path, &changed).unwrap();
-            assert_eq!(keys.verify_backup(to).is_ok(), changed == genuine);
+            // An editor may add a line break to a signature, so trailing white space is ignored.
+            let is_same = match str::from_utf8(&changed) {
+                Ok(text) if path.extension().unwrap() == "signature" => {
+                    text.trim_end().as_bytes() == genuine
+                }
+                _ => changed == genuine,
+            };
+            assert_eq!(keys.verify_backup(to).is_ok(), is_same);
             _ = contents(to);
         }
         fs::write(path, genuine).unwrap();
