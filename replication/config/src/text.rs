@@ -2,7 +2,6 @@
 
 use std::fmt::{self, Write};
 use std::io;
-use std::str::Utf8Chunk;
 
 /// The error returned by [`decode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +45,10 @@ pub fn escape(text: impl fmt::Display) -> impl fmt::Display {
 
 /// Like [`escape`], for bytes. Those that aren't UTF-8 appear as `\xff`.
 pub fn escape_bytes(bytes: &[u8]) -> String {
-    show_bytes(bytes, |text| escape(text).to_string())
+    show_bytes(bytes, |shown, c| match c {
+        _ if c == '\\' || is_control(c) => shown.extend(c.escape_default()),
+        _ => shown.push(c),
+    })
 }
 
 /// Escapes the [controls](is_control) in finished output, except for newlines and tabs.
@@ -54,25 +56,43 @@ pub fn escape_bytes(bytes: &[u8]) -> String {
 /// Backslashes stay, so text that has been [escaped](escape) doesn't change. The escapes are those
 /// of JSON, so a JSON document keeps its value. Bytes that aren't UTF-8 appear as `\xff`.
 pub fn escape_output(output: impl AsRef<[u8]>) -> String {
-    show_bytes(output.as_ref(), |text| {
-        let mut shown = String::with_capacity(text.len());
-        for c in text.chars() {
-            match c {
-                '\n' | '\t' => shown.push(c),
-                '\r' => shown.push_str("\\r"),
-                _ if is_control(c) => _ = write!(shown, "\\u{:04x}", u32::from(c)),
-                _ => shown.push(c),
-            }
-        }
-        shown
+    show_bytes(output.as_ref(), |shown, c| match c {
+        '\n' | '\t' => shown.push(c),
+        '\r' => shown.push_str("\\r"),
+        _ if is_control(c) => _ = write!(shown, "\\u{:04x}", u32::from(c)),
+        _ => shown.push(c),
     })
 }
 
-fn show_bytes(bytes: &[u8], show_text: impl Fn(&str) -> String) -> String {
-    let show = |chunk: Utf8Chunk<'_>| {
-        show_text(chunk.valid()) + &chunk.invalid().escape_ascii().to_string()
-    };
-    bytes.utf8_chunks().map(show).collect()
+/// Copies the text in `bytes`, but leaves the characters that may need an escape to `show`.
+fn show_bytes(bytes: &[u8], show: fn(&mut String, char)) -> String {
+    let mut shown = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        let mut text = chunk.valid();
+        loop {
+            let (plain, rest) = text.split_at(plain_len(text));
+            shown.push_str(plain);
+            let mut chars = rest.chars();
+            let Some(c) = chars.next() else { break };
+            show(&mut shown, c);
+            text = chars.as_str();
+        }
+        shown.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    shown
+}
+
+/// Counts the bytes before the first one that may start a backslash or a [control](is_control).
+fn plain_len(text: &str) -> usize {
+    // All output passes through here. Release builds don't optimize this crate, so an iterator
+    // would be ten times slower.
+    let mut rest = text.as_bytes();
+    while let [first, after @ ..] = rest
+        && !matches!(first, ..b' ' | b'\\' | 0x7f | 0xc2 | 0xd8 | 0xe2 | 0xef)
+    {
+        rest = after;
+    }
+    text.len() - rest.len()
 }
 
 /// Whether `c` acts on a terminal or a log viewer instead of being shown: a C0 or C1 control, a
@@ -98,14 +118,7 @@ struct Escaped<T>(T);
 
 impl<T: fmt::Display> fmt::Display for Escaped<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for c in self.0.to_string().chars() {
-            if c == '\\' || is_control(c) {
-                write!(f, "{}", c.escape_default())?;
-            } else {
-                f.write_char(c)?;
-            }
-        }
-        Ok(())
+        f.write_str(&escape_bytes(self.0.to_string().as_bytes()))
     }
 }
 
@@ -138,6 +151,13 @@ mod tests {
             escape("\r\t\0\x1b[2J\x7f\u{9b}\u{2028}\u{202e}\u{2066}").to_string(),
             r"\r\t\u{0}\u{1b}[2J\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}"
         );
+    }
+
+    #[test]
+    fn no_control_is_taken_for_plain_text() {
+        for c in ('\0'..=char::MAX).filter(|c| is_control(*c)) {
+            assert_eq!(plain_len(&format!("é{c}")), 2, "{c:?}");
+        }
     }
 
     #[test]
