@@ -326,6 +326,14 @@ impl OutputFormat {
         }
     }
 
+    fn show_pair(self, key: &[u8], value: &[u8]) -> String {
+        if self.json {
+            format!("[{},{}]", self.to_json(key), self.to_json(value))
+        } else {
+            format!("{}\t{}", self.to_text(key), self.to_text(value))
+        }
+    }
+
     fn print_response(self, response: Response) -> Result<ExitCode, Failure> {
         match response {
             Response::Stored => self.print_success("ok", json!({ "stored": true })),
@@ -475,10 +483,11 @@ impl Store {
         limit: u64,
     ) -> Result<ExitCode, Failure> {
         let format = self.format;
-        let mut pairs = Vec::new();
+        // As text, because a tree of JSON values takes ten times the memory.
+        let mut json_pages = Vec::new();
         let mut remaining = limit;
         let mut has_more = true;
-        while has_more && remaining > 0 {
+        while has_more && remaining > 0 && !has_stdout_failed() {
             let request = Request::Scan {
                 start: start.clone(),
                 end: end.clone(),
@@ -489,24 +498,21 @@ impl Store {
             };
             remaining = remaining.saturating_sub(page.pairs.len() as u64);
 
-            for (key, value) in page.pairs {
-                if format.json {
-                    pairs.push(json!([format.to_json(&key), format.to_json(&value)]));
-                } else {
-                    say(format_args!(
-                        "{}\t{}",
-                        format.to_text(&key),
-                        format.to_text(&value)
-                    ));
-                }
+            let pairs = page.pairs.iter();
+            let pairs = Vec::from_iter(pairs.map(|(key, value)| format.show_pair(key, value)));
+            match (pairs.is_empty(), format.json) {
+                (true, _) => {}
+                (false, true) => json_pages.push(pairs.join(",")),
+                (false, false) => say(pairs.join("\n")),
             }
             has_more = page.next.is_some();
             start = page.next.unwrap_or_default();
         }
 
         if format.json {
-            say(json!({ "pairs": pairs, "more": has_more }));
-        } else if has_more {
+            let pairs = json_pages.join(",");
+            say(format_args!(r#"{{"more":{has_more},"pairs":[{pairs}]}}"#));
+        } else if has_more && !has_stdout_failed() {
             let next = format.to_text(&start);
             tell(format_args!(
                 "stopped after {limit} keys: continue with --from {next}, or raise --limit"
