@@ -22,7 +22,7 @@ use crate::cluster_files::find_config;
 pub use crate::logging::start as start_logging;
 pub use crate::output::{
     EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes,
-    say_value, tell, tell_progress, to_hex,
+    say_value, say_verbatim, tell, tell_progress, to_hex,
 };
 pub use crate::signals::{StopSignals, is_ignored};
 

@@ -7,12 +7,13 @@ use std::borrow::Cow;
 use std::sync::OnceLock;
 
 /// The subcommands to recognize besides `up`, including those specific to the `hovercraft` binary.
-const COMMANDS: [&str; 21] = [
+const COMMANDS: [&str; 22] = [
     "aggregator",
     "bench",
     "call",
     "cluster",
     "completions",
+    "data",
     "demo",
     "doctor",
     "gateway",

@@ -29,6 +29,6 @@
 
 #[doc(inline)]
 pub use hovercraft_commands::command::{
-    ClientArgs, ClusterArgs, Connection, Failure, StopSignals, from_hex, read_stdin, say,
-    say_bytes, tell, to_hex,
+    ClientArgs, ClusterArgs, Connection, Failure, StopSignals, from_hex, read_stdin, say_bytes,
+    say_verbatim as say, tell, to_hex,
 };

@@ -78,7 +78,9 @@ fn rows_are_shown_and_exported_from_a_cluster_and_from_a_backup() {
         desk.offer(id, &long, HOUR);
     }
     desk.run(&["cluster", "backup", "monday"]).good();
-    desk.offer("6", "a \"complaint\"\n", HOUR);
+    // In our own messages, this binary's name replaces `hovercraft`.
+    let complaint = "a \"complaint\" about hovercraft status\n";
+    desk.offer("6", complaint, HOUR);
 
     let list = desk.run(&["data", "--json", "--timeout=30"]).json();
     let names = Vec::from_iter(
@@ -96,7 +98,7 @@ fn rows_are_shown_and_exported_from_a_cluster_and_from_a_backup() {
     );
 
     let get = ["data", "get", "offers", r#"["X", 6]"#, "--timeout=30"];
-    assert_eq!(desk.run(&get).json()["row"]["text"], "a \"complaint\"\n");
+    assert_eq!(desk.run(&get).json()["row"]["text"], complaint);
     let in_backup = desk.run(&[&get[..], &["--backup", "monday"]].concat());
     assert!(in_backup.bad(1).contains("no row with this key"));
 

@@ -240,6 +240,14 @@ fn every_binary_has_completions_and_manual_pages_under_its_own_name() {
         "{page}"
     );
 
+    for entry in fs::read_dir(&directory).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        let example = format!("hovercraft {}", name.split('-').nth(1).unwrap_or("up"));
+        let page = fs::read_to_string(&path).unwrap();
+        assert!(!page.contains(&example), "{page}");
+    }
+
     let version = run(["--version"]);
     assert!(
         version.good().contains(", commit ") && version.good().contains("WAL "),

@@ -32,13 +32,18 @@ static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
+/// Prints a message to stdout, with this binary's name in the commands that it quotes. Use
+/// [`say_verbatim`] for a user's data.
+pub fn say(line: impl fmt::Display) {
+    say_verbatim(with_binary_name(&line.to_string()));
+}
+
 /// Prints a line to stdout. Write errors are reported on exit.
 ///
 /// Control characters other than newlines and tabs are escaped as in JSON, so that text from the
 /// cluster can't control the terminal. [`say_bytes`] writes them as they are.
-pub fn say(line: impl fmt::Display) {
-    let line = text::escape_output(line.to_string());
-    write_stdout(|stdout| writeln!(stdout, "{}", with_binary_name(&line)));
+pub fn say_verbatim(line: impl fmt::Display) {
+    say_bytes(text::escape_output(format!("{line}\n")).as_bytes());
 }
 
 /// Writes raw bytes to stdout. Write errors are reported on exit.

@@ -5,14 +5,15 @@ mod export;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use hovercraft_config::text::escape_output;
 use hovercraft_control::admin::Operator;
 use hovercraft_core::service::data::{DataQuery, DataReport};
 use serde_json::json;
 
 use super::verified_backup::{BackupArgs, VerifiedBackup};
 use crate::command::ClientArgs;
-use crate::output::{Failure, Table, format_size, group_digits, has_stdout_failed, say, tell};
+use crate::output::{
+    Failure, Table, format_size, group_digits, has_stdout_failed, say, say_verbatim, tell,
+};
 
 /// List the service's tables and fields, show rows, or export everything.
 ///
@@ -156,14 +157,13 @@ fn print_rows(mut query: DataQuery, limit: u64, ask: &mut Ask<'_>) -> Result<(),
             return Err(Failure::new(what));
         }
         if !rows.is_empty() {
-            say(escape_output(rows.join("\n")));
+            say_verbatim(rows.join("\n"));
         }
         printed += rows.len() as u64;
 
         match next {
             Some(next) if printed < limit && !has_stdout_failed() => query.from = Some(next),
             Some(next) => {
-                let next = escape_output(next);
                 tell(format_args!(
                     "as of log entry {index}; more rows follow, from the key {next}"
                 ));
