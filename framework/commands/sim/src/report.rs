@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use hovercraft_commands::output::{group_digits, say};
+use hovercraft_commands::output::{group_digits, say, say_verbatim};
 use serde_json::{Map, Value, json};
 use simulator::swarm::search::shrink::Shrunk;
 use simulator::swarm::{Case, Report, Verdict};
@@ -67,7 +67,7 @@ fn print_result(target: Target<'_>, case: &Case, report: &Report) {
     if !report.log.is_empty() {
         say("last calls of the service:");
         for line in &report.log {
-            say(line);
+            say_verbatim(line);
         }
     }
 

@@ -1,6 +1,6 @@
 use std::process::ExitCode;
 
-use hovercraft_commands::output::{Failure, say};
+use hovercraft_commands::output::{Failure, say, say_verbatim};
 use simulator::swarm::Report;
 use simulator::swarm::search::shrink::run_again;
 
@@ -53,7 +53,7 @@ impl Run {
 
         let shrunk = self.shrink.shrink(target, &case, &report, self.json);
         if self.json {
-            say(report::to_json(target, &case, &report, shrunk.as_ref()));
+            say_verbatim(report::to_json(target, &case, &report, shrunk.as_ref()));
         } else if let Some(shrunk) = &shrunk {
             report::print_shrunk(target, &case, shrunk);
         }
@@ -83,7 +83,7 @@ impl Replay {
         };
 
         if self.json {
-            say(report::to_json(target, &case, &report, None));
+            say_verbatim(report::to_json(target, &case, &report, None));
         } else {
             report::print_with_events(target, &case, &report);
         }

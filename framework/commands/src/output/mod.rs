@@ -92,8 +92,12 @@ pub fn has_stdout_failed() -> bool {
 /// Prints a line to stderr, escaped like [`say`]. Never blocks once [`log_output::start`] has been
 /// called.
 pub fn tell(line: impl fmt::Display) {
-    let line = text::escape_output(line.to_string());
-    log_output::write_or_print(format!("{}\n", with_binary_name(&line)));
+    tell_verbatim(with_binary_name(&line.to_string()));
+}
+
+/// Like [`tell`], for a line with a user's data.
+pub(crate) fn tell_verbatim(line: impl fmt::Display) {
+    log_output::write_or_print(text::escape_output(format!("{line}\n")));
 }
 
 /// Prints text to stderr without a newline, to show progress on a terminal.

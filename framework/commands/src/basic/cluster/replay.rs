@@ -14,7 +14,7 @@ use serde_json::json;
 use super::archive::{self, ArchiveArgs, ArchiveReader, format_entry, range_table, replay_failure};
 use super::point::Point;
 use crate::backups::revocations_since;
-use crate::output::{Failure, say};
+use crate::output::{Failure, say, say_verbatim};
 use crate::progress::ProgressBar;
 
 /// Turn any point in an archive into a backup.
@@ -214,7 +214,7 @@ fn print_result(args: &Args, written: &WrittenBackup) {
     } = written;
     let index = backup.info.index;
     if args.json {
-        say(json!({
+        say_verbatim(json!({
             "directory": args.out,
             "file": backup.path,
             "cluster": backup.cluster.to_string(),

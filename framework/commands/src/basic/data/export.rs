@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::Args;
 use crate::basic::verified_backup::VerifiedBackup;
-use crate::output::{Failure, group_digits, pluralize, say};
+use crate::output::{Failure, group_digits, pluralize, say, say_verbatim};
 use crate::progress::ProgressBar;
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -115,7 +115,7 @@ fn report(args: &Args, applier: &Applier, directory: &Path, (tables, rows): (u64
     let version = applier.settings().service_version();
     let shown_as = applier.service().version();
     if args.json {
-        say(json!({
+        say_verbatim(json!({
             "directory": directory,
             "index": index,
             "version": version,

@@ -13,6 +13,7 @@ use super::verified_backup::{BackupArgs, VerifiedBackup};
 use crate::command::ClientArgs;
 use crate::output::{
     Failure, Table, format_size, group_digits, has_stdout_failed, say, say_verbatim, tell,
+    tell_verbatim,
 };
 
 /// List the service's tables and fields, show rows, or export everything.
@@ -164,7 +165,7 @@ fn print_rows(mut query: DataQuery, limit: u64, ask: &mut Ask<'_>) -> Result<(),
         match next {
             Some(next) if printed < limit && !has_stdout_failed() => query.from = Some(next),
             Some(next) => {
-                tell(format_args!(
+                tell_verbatim(format_args!(
                     "as of log entry {index}; more rows follow, from the key {next}"
                 ));
                 return Ok(());
