@@ -1562,7 +1562,8 @@ mod tests {
         let (mut parts, mut follower) = following(|_| {});
         deliver(&mut parts, &mut follower, append(0, blanks(3)));
         let mut probe = |parts: &mut Parts| {
-            let (probe, is_full) = (append(3, blanks(1)), true);
+            let probe = append(3, blanks(1));
+            let is_full = true;
             let prepared =
                 follower.prepare_append(probe, is_full, &mut parts.bodies, context!(parts, START));
             prepared.map(|(prefix, _)| prefix.last())

@@ -35,7 +35,7 @@ impl SnapshotFloor {
     pub(super) fn min_snapshot_index(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
         let last_upgrade = log.settings_at(self.applied).version_since;
-        // What keeps us from saving may only end with a commit that needs this follower.
+        // Our next snapshot may have to wait for a commit that needs this follower.
         let (last_upgrade, first) = match self.last_saved {
             None => (last_upgrade, log.first()),
             Some(saved) if saved >= last_upgrade => (last_upgrade, log.oldest()),
