@@ -697,7 +697,9 @@ fn an_earlier_build_that_answers_and_then_exits_still_limits_the_founding_format
 
     s.lose("vote").not_from(1);
     let [n3_is_mute, ..] = [3, 4, 5].map(|id| s.lose("append_ack").from(id));
-    s.until("n1 leads", |world| world.leader() == Some(1));
+    s.within(Duration::from_secs(5), "n1 leads", |world| {
+        world.leader() == Some(1)
+    });
     s.run_for(Duration::from_millis(5));
     s.node_mut(2).kill();
     s.run_for(Duration::from_millis(1));
@@ -709,7 +711,9 @@ fn an_earlier_build_that_answers_and_then_exits_still_limits_the_founding_format
             .is_complete()
             .then(|| settings.service.format().number())
     };
-    s.until("the cluster is founded", |world| service(world).is_some());
+    s.within(Duration::from_secs(1), "the cluster is founded", |world| {
+        service(world).is_some()
+    });
     assert_eq!(service(&s), Some(1));
 }
 
